@@ -1,5 +1,6 @@
 #!/usr/bin/env node
-// muster-agents: hosts a project for Cloudflare's Workers, or every agent that a file exports; or checks a worker.
+// The `muster-agents` command. It hosts a Cloudflare Workers project or the agents that a file exports, or checks a
+// worker.
 
 import { parseArgs } from "node:util";
 import { hostFile, loadFile } from "./hosted/agent-file.js";
@@ -41,6 +42,7 @@ function readArguments() {
     prefix: text,
     "sleep-after-ms": text,
   };
+
   return parseArgs({
     allowPositionals: true,
     options: {
@@ -58,43 +60,50 @@ type Options = ReturnType<typeof readArguments>["values"];
 
 interface Started {
   host: Host;
-  /** What the host's own port serves, if it has one. */
+  /** The handler for the host's own port, if it has one. */
   fetch?: Fetch;
   port?: number | undefined;
 }
 
 function numberOf(options: Options, name: "slots" | "sleep-after-ms"): number | undefined {
   const text = options[name];
-  if (text !== undefined && !(Number.isInteger(Number(text)) && Number(text) > 0))
+  if (text !== undefined && !(Number.isInteger(Number(text)) && Number(text) > 0)) {
     throw new Error(`${name} must be a positive integer`);
+  }
   return text === undefined ? undefined : Number(text);
 }
 
-/** A project's modules are loaded only here, so that other hosts start sooner. */
+/** The modules for Cloudflare projects are imported only here, so that other hosts start faster. */
 async function startProject(options: Options, loneFile?: string): Promise<Started> {
   const [{ findConfig, readConfig }, { Project }] = await Promise.all([
     import("./hosted/project/config.js"),
     import("./hosted/project/project.js"),
   ]);
   const file = options.config ?? findConfig();
-  if (file && loneFile)
+  if (file && loneFile) {
     throw new Error(
       `${loneFile} must run as part of its Cloudflare project. Omit the file argument, so that ` +
         `muster-agents loads the project from ${file}`,
     );
-  if (options.as)
+  }
+
+  if (options.as) {
     throw new Error(
       "--as does not apply to a Cloudflare project. Remove --as, and set the class names in the bindings of " +
         "your Wrangler configuration",
     );
+  }
+
   const { bindings, prefix } = options;
   const environment = (options.env ?? process.env.CLOUDFLARE_ENV) || undefined;
   const config = file ? readConfig(file, environment) : loneFile && { folder: process.cwd(), main: loneFile };
-  if (!config)
+  if (!config) {
     throw new Error(
       "specify exactly one file, or run muster-agents in a folder that has a wrangler.jsonc or wrangler.toml.\n\n" +
         `${USAGE}`,
     );
+  }
+
   const numbers = { slots: numberOf(options, "slots"), sleepAfterMs: numberOf(options, "sleep-after-ms") };
   const project = new Project(config, { environment, bindings, prefix, ...numbers, bindsExports: !file });
   return { ...(await project.start()), port: "dev" in config ? config.dev.port : undefined };
@@ -103,13 +112,15 @@ async function startProject(options: Options, loneFile?: string): Promise<Starte
 async function startFile(options: Options, file: string): Promise<Started> {
   const exported = await loadFile(file);
   if (!exported) {
-    if (!options.config)
+    if (!options.config) {
       console.error(
         `muster-agents: ${file} uses Cloudflare's APIs, so it runs as a Cloudflare project. Muster emulates the ` +
           "Cloudflare Workers runtime. No action is needed",
       );
+    }
     return startProject(options, file);
   }
+
   const misplaced = PROJECT_OPTIONS.find((name) => options[name] !== undefined);
   if (misplaced) throw new Error(`--${misplaced} applies only to a Cloudflare project: omit the file argument`);
   const host = hostFile(exported, options.as ?? [], numberOf(options, "slots"));
@@ -117,7 +128,10 @@ async function startFile(options: Options, file: string): Promise<Started> {
   return { host, fetch: (await import("./hosted/project/project.js")).fetchOfExport(exported.default) };
 }
 
-/** A second host on the machine takes any free port, unless one was asked for. */
+/**
+ * Starts the host's own HTTP server. If the default port is in use, for example by another host, it takes any free
+ * port.
+ */
 async function serve(
   { host, fetch, port = DEFAULT_PORT }: Started,
   listen: string | undefined,
@@ -135,9 +149,10 @@ async function serve(
 }
 
 function closeOnSignals(close: () => Promise<void>): void {
-  // Not `once`: under npx, Ctrl-C comes from both the terminal and npm.
+  // The listener must stay installed, because under npx Ctrl-C arrives twice, from the terminal and from npm.
   for (const signal of ["SIGTERM", "SIGINT"]) process.on(signal, () => void close());
-  // npm passes a signal to its shell alone, which ends and would leave this host running the old code.
+  // npm passes a signal only to its shell, which would exit and leave this host running. So the host also closes when
+  // its parent changes.
   const parent = process.ppid;
   if (process.env["npm_command"] === "exec") setInterval(() => process.ppid !== parent && void close(), 500).unref();
 }
@@ -151,14 +166,18 @@ async function main(): Promise<void> {
   if (options.help) return console.log(USAGE);
   if (options.version) return console.log(version);
   if (more.length > 0) throw new Error(`specify exactly one file.\n\n${USAGE}`);
+
   process.setSourceMapsEnabled(true);
   const started = await (file === undefined ? startProject(options) : startFile(options, file));
   const { host } = started;
-  // All code of this process is agents' code, also where an exception has lost its async context.
+
+  // All code in this process belongs to agents, so even an exception that has lost its async context must not end it.
   containStrays();
   process.on("uncaughtException", () => undefined);
-  // Logging the failure of a closed pipe to that pipe would never end.
+
+  // Logging the error of a closed pipe to that pipe would loop forever.
   for (const stream of [process.stdout, process.stderr]) stream.on("error", () => undefined);
+
   let server: Server | undefined;
   let closing: Promise<void> | undefined;
   closeOnSignals(() => (closing ??= Promise.resolve(server?.close()).then(() => host.close())));
@@ -167,6 +186,7 @@ async function main(): Promise<void> {
     server = await serve(started, options.listen);
     console.log(`hosting ${host.classes.join(", ") || "no classes"}`);
   }
+
   const [closed] = await Promise.allSettled([host.closed]);
   process.exit(closed.status === "fulfilled" ? 0 : 1);
 }

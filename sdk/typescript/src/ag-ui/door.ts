@@ -1,4 +1,5 @@
-// An end user's runs at the AG-UI door, for the adapters of assistant-ui and CopilotKit.
+// Sends an end user's requests to Muster's AG-UI endpoint, for the assistant-ui and CopilotKit adapters. A run is one
+// AG-UI request with its stream of events.
 
 import { pathOf } from "../client/api.js";
 import { NotFound } from "../client/errors.js";
@@ -22,7 +23,7 @@ export interface RunInput {
   resume?: unknown[];
 }
 
-/** Resolves once the door has taken the run. It is safe to repeat, since the door knows a run by its id. */
+/** Resolves once the server has accepted the run. Retrying is safe, because the server recognises a run by its id. */
 export async function openRun(client: UserClient, target: string, input: RunInput): Promise<Exchange> {
   const sending = { method: "POST", body: input, accept: "text/event-stream" };
   const exchange = await patiently(() => client.open(`/ag-ui/${encodeURIComponent(target)}?replay=true`, sending));
@@ -30,7 +31,10 @@ export async function openRun(client: UserClient, target: string, input: RunInpu
   return exchange;
 }
 
-/** A run's events up to its last. Throws `Unavailable` if the stream is cut before that, and the signal's reason if that aborts. */
+/**
+ * Yields a run's events up to its last one. Throws `Unavailable` if the stream is interrupted earlier, and the signal's
+ * reason if it aborts.
+ */
 export async function* eventsOf(exchange: Exchange, signal: AbortSignal): AsyncGenerator<RunEvent, void> {
   signal.addEventListener("abort", exchange.close);
   try {
@@ -43,6 +47,7 @@ export async function* eventsOf(exchange: Exchange, signal: AbortSignal): AsyncG
         if (event.type === "RUN_FINISHED" || event.type === "RUN_ERROR") return;
       }
     }
+
     throw interrupted();
   } catch (error) {
     signal.throwIfAborted();
@@ -53,7 +58,7 @@ export async function* eventsOf(exchange: Exchange, signal: AbortSignal): AsyncG
   }
 }
 
-/** Events in the form that `HttpAgent` expects of its `fetch`. */
+/** Encodes events as the response that `HttpAgent` expects from its `fetch`. */
 export function asResponse(events: AsyncGenerator<RunEvent, void>): Response {
   const encoder = new TextEncoder();
   const body = new ReadableStream<Uint8Array>({
@@ -64,10 +69,11 @@ export function asResponse(events: AsyncGenerator<RunEvent, void>): Response {
     },
     cancel: () => void events.return(),
   });
+
   return new Response(body, { headers: { "content-type": "text/event-stream" } });
 }
 
-/** A request about a thread's conversation. It gives nothing before the thread's first turn. */
+/** Sends a request about a thread's conversation. Returns `undefined` if the thread has no turn yet. */
 export async function askThread<Data>(
   client: UserClient,
   threadId: string,

@@ -1,5 +1,5 @@
-// What the adapters use of their optional peers, so that the library builds without them. This file is not published, so
-// an app sees the peers' own types.
+// Declares the parts of the optional peer dependencies that the adapters use, so that the library builds without them.
+// This file is not published, so an application sees the peers' own types.
 
 declare module "@ag-ui/client" {
   export interface BaseEvent {

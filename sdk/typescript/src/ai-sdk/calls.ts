@@ -1,4 +1,4 @@
-// Knows which tool calls still lack their end or their result in the task's stream. It does no I/O.
+// Tracks which tool calls are still incomplete, or have no result, in the task's stream. It does no I/O.
 
 import type { ModelMessage, ToolResultPart } from "ai";
 import { asText, type Part } from "../client/values.js";
@@ -6,14 +6,17 @@ import { extra } from "./parts.js";
 
 const bigintAsText = (_: string, value: unknown): unknown => (typeof value === "bigint" ? `${value}` : value);
 
-/** As the SDK sends a value to a page or a model. A tool with `toModelOutput` may also return a `bigint`. */
+/**
+ * Converts a value to JSON as the AI SDK does for a page or a model. A tool with `toModelOutput` may also return a
+ * `bigint`.
+ */
 export const asJson = <Value>(value: Value): Value =>
   JSON.parse(JSON.stringify(value, bigintAsText) ?? "null") as Value;
 
-/** Leaves room within the server's limit for the part and the request around a value. */
+/** The server's limit on JSON depth, less the levels of the part and the request around a value. */
 const LEVELS_MAX = 50;
 
-/** Takes plain JSON. What nests too deeply for the server becomes text. */
+/** Replaces the values in plain JSON that are nested too deeply for the server with their JSON text. */
 export function flattened(value: unknown, levels = LEVELS_MAX): unknown {
   if (typeof value !== "object" || value === null) return value;
   if (levels === 0) return JSON.stringify(value);
@@ -21,10 +24,10 @@ export function flattened(value: unknown, levels = LEVELS_MAX): unknown {
   return Object.fromEntries(Object.entries(value).map(([name, item]) => [name, flattened(item, levels - 1)]));
 }
 
-/** A tool's result for a part. */
+/** Converts a tool's result for use in a part. */
 export const displayable = (value: unknown): unknown => flattened(asJson(value));
 
-/** It is told only outside steps, so that a replay knows the same. */
+/** It must be updated only outside steps, so that a replay reaches the same state. */
 export class Calls {
   readonly #incomplete = new Set<string>();
   readonly #withoutResult = new Set<string>();
@@ -34,18 +37,23 @@ export class Calls {
     this.#withoutResult.add(id);
   }
 
-  /** The part that ends a call with the input that the SDK has checked, unless the call has ended. */
+  /**
+   * Returns the part that completes a call with the input that the AI SDK has validated, unless the call is already
+   * complete.
+   */
   complete(id: string, name: string, input: unknown): Part[] {
     if (!this.#incomplete.delete(id)) return [];
     return [{ type: "tool_call", id, name, arguments: "", done: true, ...extra({ input: asJson(input) }) }];
   }
 
-  /** Returns whether the call lacked a result. */
+  /** Marks a call as having a result, and returns whether it had none before. */
   noteResult(id: string): boolean {
     return this.#withoutResult.delete(id);
   }
 
-  /** The parts that the stream lacks of the model's latest response and of the results after it. */
+  /**
+   * Returns the parts of the model's latest response, and of the results after it, that the stream does not have yet.
+   */
   restOf(responses: ModelMessage[]): Part[] {
     const start = responses.findLastIndex(({ role }) => role === "assistant");
     return responses.slice(Math.max(start, 0)).flatMap(({ role, content }) =>

@@ -1,35 +1,44 @@
-// Decides which errors end a task, which are tried again, and which the model is told of.
+// Decides which errors fail a task, which are retried, and which are reported to the model.
 
 import * as ai from "ai";
 import { asText, type Fields, isFields } from "../client/values.js";
 import { Fatal, Interrupted, Retry } from "../worker/errors.js";
 
-/** The SDK's own bound on a provider's `retry-after`. */
+/** The AI SDK's own limit on a provider's `retry-after`. */
 const RETRY_AFTER_MS_MAX = 60_000;
-/** These also come within a stream, which has no status, or with the status 429. */
+/** These codes are permanent even if they arrive within a stream, which has no status, or with the status 429. */
 const PERMANENT_CODES: unknown[] = ["context_length_exceeded", "insufficient_quota", "invalid_prompt"];
 
-/** Another try would get the same answers from its records, or ask a guardrail until that gives way. */
+/**
+ * A failure that is not retried. Another try would replay the same recorded responses, or repeat a request until a
+ * guardrail lets it through.
+ */
 class AgentFailed extends Fatal {}
 
-/** A provider has said when to ask again. */
+/** A provider has said when to retry. */
 class ProviderBusy extends Retry {}
 
-/** A sub-agent's failure is not: the model that has called it is told, as of any tool's error. */
+/**
+ * Whether an error must reach Muster's worker. A sub-agent's failure must not, because it is reported to the calling
+ * model like any tool error.
+ */
 const isForMuster = (error: unknown): boolean =>
   (error instanceof Retry || error instanceof Interrupted || error instanceof Fatal) &&
   !(error instanceof AgentFailed || error instanceof ProviderBusy);
 
 const messageOf = (error: unknown): string => asText(isFields(error) ? (error.message ?? error) : error);
 
-/** Among them are the marks that the SDK's `isInstance` looks for. */
+/** Copies an error's fields, including the markers that the AI SDK's `isInstance` looks for. */
 const fieldsOf = (error: unknown): object =>
   error instanceof Error ? { cause: error, ...error, name: error.name } : { cause: error, name: "ProviderError" };
 
 export const asFinal = (error: unknown): unknown =>
   isForMuster(error) ? error : Object.assign(new AgentFailed(messageOf(error)), fieldsOf(error));
 
-/** The application's own errors, as of a `prepareStep`, use a try like any in a handler. */
+/**
+ * Rethrows an error, as fatal if it comes from the AI SDK. The application's own errors, for example from
+ * `prepareStep`, are retried like any error in a handler.
+ */
 export function finalIfOfSdk(error: unknown): never {
   throw ai.AISDKError.isInstance(error) && !ai.DownloadError.isInstance(error) ? asFinal(error) : error;
 }
@@ -46,28 +55,29 @@ function retryAfterMs({ "retry-after-ms": ms, "retry-after": after }: Fields): n
   return Number.isNaN(Number(after)) ? Date.parse(String(after)) - Date.now() : Number(after) * 1_000;
 }
 
-/** What a model's step throws. A provider sends an error within its stream as plain data. */
+/** Converts a model's error into the error that its step throws. An error within a stream arrives as plain data. */
 export function ofModel(error: unknown): unknown {
   if (!isFields(error)) return asFinal(error);
   const { isRetryable = !(error instanceof Error), responseHeaders } = error;
   if (!isRetryable || hasPermanentCode(error)) return asFinal(error);
+
   const afterMs = retryAfterMs(isFields(responseHeaders) ? responseHeaders : {});
   const isTimed = afterMs >= 0 && afterMs < RETRY_AFTER_MS_MAX;
   const retried = isTimed ? new ProviderBusy(afterMs, messageOf(error)) : new Error(messageOf(error));
   return Object.assign(retried, fieldsOf(error));
 }
 
-/** What a function has returned or thrown, in a form for a step's result. */
+/** A function's return value or exception, in a form that can be recorded as a step's result. */
 export type Outcome<Value> = { value: Value } | { error: RecordedError } | { thrown: unknown };
 
 interface RecordedError {
   name: string;
   message: string;
-  /** What the model is told. An error's class may have its own `toString`, as Node's and zod's have. */
+  /** The text that the model receives. An error class may have its own `toString`, as Node's and Zod's do. */
   text: string;
 }
 
-/** For functions whose errors the SDK deals with. Only Muster's own errors fail the step. */
+/** Captures the outcome of a function whose errors the AI SDK handles. Only Muster's own errors fail the step. */
 export async function outcomeOf<Value>(work: () => Value | PromiseLike<Value>): Promise<Outcome<Value>> {
   try {
     return { value: await work() };
@@ -81,8 +91,10 @@ export async function outcomeOf<Value>(work: () => Value | PromiseLike<Value>): 
 const restored = ({ text, ...fields }: RecordedError): Error =>
   Object.defineProperty(Object.assign(new Error(), fields), "toString", { value: () => text });
 
-export const errorOf = (outcome: Outcome<unknown>): unknown =>
-  "error" in outcome ? restored(outcome.error) : "thrown" in outcome ? outcome.thrown : undefined;
+export function errorOf(outcome: Outcome<unknown>): unknown {
+  if ("error" in outcome) return restored(outcome.error);
+  return "thrown" in outcome ? outcome.thrown : undefined;
+}
 
 export function valueOf<Value>(outcome: Outcome<Value>): Value {
   if ("error" in outcome || "thrown" in outcome) throw errorOf(outcome);

@@ -1,4 +1,4 @@
-// The SDK's files as JSON and back, and as parts.
+// Converts the AI SDK's files to JSON and back, and to Muster's file parts.
 
 import type { ToolResultPart } from "ai";
 import { type Fields, isFields, type Part } from "../client/values.js";
@@ -8,7 +8,7 @@ export type ModelOutput = ToolResultPart["output"];
 const base64 = (data: unknown): string =>
   typeof data === "string" ? data : Buffer.from(data as Uint8Array).toString("base64");
 
-/** Of a file's `data` or a file itself. Empty for one that only its provider can read. */
+/** Returns the URL of a file or of its `data`. It is empty for a file that only its provider can read. */
 export function urlOf({ data, url, text }: Fields, mediaType: string): string {
   if (typeof url === "string" || url instanceof URL) return String(url);
   if (isFields(data) && "type" in data) return urlOf(data, mediaType);
@@ -16,7 +16,7 @@ export function urlOf({ data, url, text }: Fields, mediaType: string): string {
   return bytes ? `data:${mediaType};base64,${base64(bytes)}` : "";
 }
 
-/** The files that a tool gives the model. */
+/** Returns the files in a tool's output for the model. */
 export function filesOf(output: ModelOutput | undefined): Part[] {
   const files = (output?.type === "content" ? output.value : []).filter(({ type }) => type !== "text") as Fields[];
   return files.flatMap((file): Part[] => {
@@ -27,14 +27,14 @@ export function filesOf(output: ModelOutput | undefined): Part[] {
   });
 }
 
-/** For `JSON.stringify`. The SDK takes base64 wherever a file has bytes. */
+/** A replacer for `JSON.stringify`. The AI SDK accepts base64 wherever a file has bytes. */
 export function bytesAsBase64(this: Fields, name: string, item: unknown): unknown {
   const given = this[name];
   const isOfFile = (name === "data" || name === "image") && typeof this.type === "string";
   return isOfFile && (given instanceof Uint8Array || given instanceof ArrayBuffer) ? base64(given) : item;
 }
 
-/** Restores the URLs of a chunk or of a message's part, which the SDK does not take as strings. */
+/** Restores the `URL` objects in a chunk or a message part, because the AI SDK does not accept them as strings. */
 export function withUrl<Item extends { type: string }>(item: Item): Item {
   const { type, data, output } = item as Fields;
   if (type === "tool-result" && isFields(output)) return { ...item, output: withUrl(output as ModelOutput) };

@@ -1,6 +1,7 @@
 // `muster-agents/ai-sdk`: runs `streamText` or an agent of the AI SDK for a task.
 //
-// The SDK runs its own loop in every attempt. Its models and tools are wrapped, so that a replay gives it their records.
+// The AI SDK runs its own loop in every attempt. Its models and tools are wrapped in steps, so that a replay gets their
+// recorded results.
 
 import * as ai from "ai";
 import type { Json } from "../client/values.js";
@@ -116,6 +117,7 @@ export async function run(task: WorkerTask<unknown>, agent: object, options: obj
   const { approver, cost, quiet, memory, summary, steering: isSteered, prompt, messages, ...settings } = given;
   const { id, instructions } = isAgent ? ((agent as ai.ToolLoopAgent).settings ?? {}) : { id: undefined, ...settings };
   const input = prompt ?? messages;
+
   const own = new Run(task, approver, quiet, cost);
   const steering = isSteered ? new Steering(own) : undefined;
   const start = starterOf(own, isAgent ? agent : undefined, settings, input === undefined, steering);
@@ -129,18 +131,20 @@ export async function run(task: WorkerTask<unknown>, agent: object, options: obj
   if (shortening) {
     const ofAgent: AgentSettings = { ...(isAgent && (agent as { settings?: Settings }).settings), ...settings };
     // These hooks may choose a tenant's model, key or region, and the summary's request does not pass through them.
-    if (!shortening.model && (ofAgent.prepareCall || ofAgent.prepareStep))
+    if (!shortening.model && (ofAgent.prepareCall || ofAgent.prepareStep)) {
       throw new Fatal(
         "Muster cannot tell which model should write summaries, because this agent has a `prepareCall` or " +
           "`prepareStep` hook. To choose the model, pass summary: { model }",
       );
+    }
     await summarise(said, shortening, (older) => writeSummary(own, identity, shortening, ofAgent, older));
   }
 
   // An agent's `prepareCall` may read `prompt`.
   const first = name === null && prompt !== undefined ? { prompt } : { messages: [...said] };
   const output = await currentRun.run(own, async () => {
-    for (let call: Settings = first; ; call = { messages: [...said] }) {
+    let call: Settings = first;
+    for (;;) {
       const result = await finish(own, await start(call));
       const added = await result.responseMessages;
       said.push(...(steering?.mergeInto(added) ?? added));
@@ -148,8 +152,10 @@ export async function run(task: WorkerTask<unknown>, agent: object, options: obj
       const answers = await answersTo(own, await result.finalStep);
       if (answers.length === 0) return Promise.resolve(result.output).catch(finalIfOfSdk);
       said.push({ role: "tool", content: answers });
+      call = { messages: [...said] };
     }
   });
+
   keep();
   return output;
 }
@@ -159,12 +165,15 @@ export async function run(task: WorkerTask<unknown>, agent: object, options: obj
  */
 export function currentTask<Input = Json>(): WorkerTask<Input> {
   const task = currentRun.getStore()?.task;
-  if (!task)
+  if (!task) {
     throw new Fatal("currentTask() can only be called inside run(), for example in a tool or a callback of the agent");
+  }
   return task as WorkerTask<Input>;
 }
 
-/** In a quiet run of its own, so that the request is recorded and counted like any other. */
+/**
+ * Requests a summary in a separate quiet run, so that the request is recorded and its usage is counted like any other.
+ */
 async function writeSummary(
   outer: Run,
   identity: unknown[],
@@ -174,11 +183,14 @@ async function writeSummary(
 ): Promise<string | undefined> {
   const own = new Run(outer.task, outer.approver, true, outer.cost);
   await own.begin(["summary", ...identity]);
-  // The agent's headers may have a key that is only for its own provider.
+
+  // The agent's headers are not sent to another model, because they may contain a key for the agent's provider.
   const ofModel = summary.model ? { model: summary.model } : { model, headers, providerOptions };
   const start = starterOf(own, undefined, { ...ofModel, maxRetries, timeout, abortSignal } as Settings, true);
   const result = await currentRun.run(own, async () => finish(own, await start({ messages })));
-  const [text, reason] = [(await result.text).trim(), await result.finishReason];
+
+  const text = (await result.text).trim();
+  const reason = await result.finishReason;
   if (text && reason !== "length" && reason !== "content-filter") return text;
   warn(
     `the conversation's summary is empty or truncated (finish reason: ${reason}), so this turn uses the ` +
@@ -187,7 +199,7 @@ async function writeSummary(
   return undefined;
 }
 
-/** Reads a call of the SDK to its end. The SDK only reports errors in its stream, and this throws them. */
+/** Reads an AI SDK call to its end. The SDK only reports errors in its stream, so this function throws them. */
 async function finish(own: Run, result: Result): Promise<Result> {
   const errors: unknown[] = [];
   try {
@@ -198,6 +210,7 @@ async function finish(own: Run, result: Result): Promise<Result> {
   } catch (error) {
     errors.push(error);
   }
+
   await own.awaitSteps();
   own.throwIfFailed();
   if (errors.length > 0) finalIfOfSdk(errors[0]);

@@ -1,7 +1,8 @@
-// Keeps the content of stored files out of the messages that a turn keeps, and puts it back.
+// Removes the content of stored files from the messages that a turn saves for the next turn, and restores it there.
 //
-// A kept message has a note in place of each file, and the state lists the files. A note stays if its file was deleted or is
-// beyond the history's budget, and a library that does not know the list still reads valid messages.
+// A saved message has a text placeholder for each file, and the saved state lists the files. A placeholder stays if its
+// file was deleted or exceeds the history's size limit. A library that does not know about the list still reads valid
+// messages.
 
 import type { ModelMessage, UserContent } from "ai";
 import type { Attachments } from "../client/attachments.js";
@@ -20,7 +21,7 @@ const mapItems = (messages: ModelMessage[], change: (item: Item) => Item): Model
       : message,
   );
 
-/** `files` has a reference for each note, in their order. */
+/** Replaces placeholders with the files' content. `files` has a reference for each placeholder, in order. */
 export async function withFiles(
   attachments: Attachments,
   messages: ModelMessage[],
@@ -30,15 +31,19 @@ export async function withFiles(
   const parts = structuredClone(files);
   await attachments.load(parts);
   let next = 0;
+
   return mapItems(messages, (item) => {
-    const part = item.type === "text" && item.text === notes[next] ? parts[next++] : undefined;
+    if (item.type !== "text" || item.text !== notes[next]) return item;
+
+    const part = parts[next];
+    next += 1;
     if (!part?.file_id) return item;
     const { url, mediaType, name } = new File(part);
     return { type: "file", data: url, mediaType, ...(name && { filename: name }) };
   });
 }
 
-/** `earlier` are the files that `withFiles` was given. */
+/** Replaces the content of stored files with placeholders. `earlier` is the list that was passed to `withFiles`. */
 export function withNotes(
   { loaded }: Attachments,
   messages: ModelMessage[],
@@ -49,6 +54,7 @@ export function withNotes(
     const { name, media_type, file_id = "" } = part;
     byContent.set(new File(part).url, { type: "file", url: referenceTo(file_id), name, media_type });
   }
+
   const byNote = new Map(earlier.map((reference) => [noteOf(reference), reference]));
   const files: FilePart[] = [];
   const kept = mapItems(messages, (item) => {
@@ -57,5 +63,6 @@ export function withNotes(
     files.push(reference);
     return { type: "text", text: noteOf(reference) };
   });
+
   return { messages: kept, ...(files.length > 0 && { files }) };
 }

@@ -1,4 +1,4 @@
-// The SDK's own messages from one turn to the next.
+// Saves the AI SDK's messages at the end of a conversation turn, and loads them in the next turn.
 
 import type { ModelMessage, ToolContent } from "ai";
 import { Attachments } from "../client/attachments.js";
@@ -18,13 +18,13 @@ interface State {
   /** The last turn that the messages cover. */
   upto: string;
   messages: ModelMessage[];
-  /** The stored files whose notes are in the messages. */
+  /** The stored files whose placeholders are in the messages. */
   files?: FilePart[];
 }
 
 interface Read {
   said: ModelMessage[];
-  /** Gives `said`, with what was added to it, to the next turn. */
+  /** Saves `messages`, including any that were added meanwhile, for the next turn. */
   keep: () => void;
 }
 
@@ -38,7 +38,10 @@ const mapItems = (message: ModelMessage, change: (item: Item) => Item): ModelMes
 const callIdsIn = (messages: ModelMessage[]): string[] =>
   messages.flatMap(itemsOf).flatMap((item) => (item.type === "tool-call" ? item.toolCallId : []));
 
-/** What is kept under the name, and then the input, or else what the conversation has had since. */
+/**
+ * Returns the messages saved under `name`, followed by the input. Without an input, they are followed by the
+ * conversation's later turns.
+ */
 export async function readMessages(
   task: WorkerTask<unknown>,
   name: string | null,
@@ -49,37 +52,50 @@ export async function readMessages(
   const { upto, messages = [], files = [] } = name === null ? {} : await task.state<State>(name);
   const kept = messages.map((message) => mapItems(message, withUrl));
   const given = typeof input === "string" ? [{ role: "user", content: input } as const] : input;
-  // First, since the budget goes to the newest files.
+
+  // The later messages are loaded first, because the newest files have priority within the size limit.
   const later = given ?? withOtherIds(messagesOf(await readHistory(attempt, { after: upto }, attachments)), kept);
   const said = [...(await withFiles(attachments, kept, files)), ...later];
+
   function keep(): void {
     if (name === null) return;
     const state: State = { upto: task.id, ...withNotes(attachments, withResults(said), files) };
     task.keep(flattened(JSON.parse(JSON.stringify(state, bytesAsBase64))), name);
   }
+
   return { said, keep };
 }
 
-/** Joined with a message that a guardrail has refused, this turn's would be refused too, and so would all later ones. */
+/**
+ * Converts a history, and keeps this turn's message separate from an earlier one that a guardrail may have rejected. If
+ * the two were merged, this turn and all later ones would be rejected too.
+ */
 function messagesOf(history: History): ModelMessage[] {
   if (history.at(-2)?.suspect) {
     const earlier = (history.slice(0, -1) as History).aiSdk() as ModelMessage[];
-    if (earlier.at(-1)?.role === "user")
+    if (earlier.at(-1)?.role === "user") {
       history.splice(-1, 0, { role: "assistant", text: NO_ANSWER, parts: [{ type: "text", text: NO_ANSWER }] });
+    }
   }
   return history.aiSdk() as ModelMessage[];
 }
 
-/** A history's ids are unique only within that history. */
+/** Renames the tool call ids that collide with saved ones. A history's ids are unique only within that history. */
 function withOtherIds(later: ModelMessage[], kept: ModelMessage[]): ModelMessage[] {
-  const [keptIds, laterIds] = [new Set(callIdsIn(kept)), new Set(callIdsIn(later))];
+  const keptIds = new Set(callIdsIn(kept));
+  const laterIds = new Set(callIdsIn(later));
   const replacements = new Map<string, string>();
   let number = 0;
+
   for (const id of [...laterIds].filter((id) => keptIds.has(id))) {
     let other = id;
-    while (keptIds.has(other) || laterIds.has(other)) other = `call${`${number++}`.padStart(5, "0")}`;
+    while (keptIds.has(other) || laterIds.has(other)) {
+      other = `call${`${number}`.padStart(5, "0")}`;
+      number += 1;
+    }
     replacements.set(id, other);
   }
+
   const replace = (item: Item): Item =>
     "toolCallId" in item ? { ...item, toolCallId: replacements.get(item.toolCallId) ?? item.toolCallId } : item;
   return later.map((message) => mapItems(message, replace));
@@ -90,7 +106,10 @@ function withResults(said: ModelMessage[]): ModelMessage[] {
   return missing.length > 0 ? [...said, { role: "tool", content: missing }] : said;
 }
 
-/** A response that was cut short may have calls that never ran. With those, the SDK would refuse every later turn. */
+/**
+ * A truncated response may have tool calls that never ran. Without results for them, the AI SDK would reject every
+ * later turn.
+ */
 function missingResults(messages: ModelMessage[]): ToolContent {
   const items = messages.flatMap(itemsOf);
   const ended = new Set(items.map((item) => item.type === "tool-result" && item.toolCallId));

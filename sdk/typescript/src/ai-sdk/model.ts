@@ -1,4 +1,5 @@
-// Makes each request to a model a step. The step shows the response while it comes, and the SDK gets the recorded one.
+// Runs each model request as a step. The step streams the response as it arrives, and the AI SDK then gets the recorded
+// response.
 
 import * as ai from "ai";
 import { acquire } from "../worker/meters.js";
@@ -9,9 +10,9 @@ import type { Run } from "./run.js";
 import { StatedUsage } from "./stated-usage.js";
 import { reportUsage } from "./usage.js";
 
-/** The SDK's own first pause. */
+/** The AI SDK's own delay before the first retry. */
 const BACKOFF_MS = 2_000;
-/** How long a stream may take, after an error, to state its usage and end. */
+/** How long a stream may take after an error to report its usage and end. */
 const DRAIN_MS = 1_000;
 
 type Response = Awaited<ReturnType<Model["doStream"]>>;
@@ -27,11 +28,15 @@ export interface ModelOptions {
   changesCalls: boolean;
 }
 
-/** Around the user's own middleware, so that readers see only what a guardrail lets through. */
+/**
+ * Wraps a model outside the user's own middleware, so that clients see only the output that a guardrail lets through.
+ */
 export function recordedModel(run: Run, given: ai.LanguageModel, { maxRetries, changesCalls }: ModelOptions): Model {
   const provider = globalThis.AI_SDK_DEFAULT_PROVIDER ?? ai.gateway;
   const model = typeof given === "string" ? provider.languageModel(given) : given;
-  // A page runs its own tool as soon as the call is complete, so such a call must wait until the SDK has checked it.
+
+  // A page runs a client-side tool as soon as its call is complete, so such a call stays incomplete until the AI SDK
+  // has validated it.
   const isComplete = (call: Chunk & { type: "tool-call" }): boolean =>
     !changesCalls && Boolean(call.providerExecuted || run.tools[call.toolName]?.execute);
 
@@ -52,14 +57,20 @@ export function recordedModel(run: Run, given: ai.LanguageModel, { maxRetries, c
         }
       },
     );
-    for (const chunk of chunks) if (chunk.type === "tool-call") run.calls.begin(chunk.toolCallId, isComplete(chunk));
+
+    for (const chunk of chunks) {
+      if (chunk.type === "tool-call") run.calls.begin(chunk.toolCallId, isComplete(chunk));
+    }
+
     const stream = ai.simulateReadableStream({
       chunks: chunks.map(restored),
       initialDelayInMs: null,
       chunkDelayInMs: null,
     });
+
     return { stream, ...(response && { response }) };
   };
+
   return ai.wrapLanguageModel({ model, middleware: { wrapStream } });
 }
 
@@ -74,22 +85,29 @@ async function read(
   const chunks: Chunk[] = [];
   const reader = stream.pipeThrough(new TransformStream<Chunk, Chunk>(), signal && { signal }).getReader();
   const cancel = (): void => void reader.cancel().catch(() => {});
+
   async function next(): Promise<Chunk | undefined> {
     const { value } = await reader.read();
     if (value) usage.add(value);
     return value;
   }
+
   try {
     for (let chunk = await next(); chunk; chunk = await next()) {
       if (chunk.type === "error") {
         const timer = setTimeout(cancel, DRAIN_MS);
-        while (!usage.isFinal && (await next().catch(() => undefined)));
+        while (!usage.isFinal) {
+          const remaining = await next().catch(() => undefined);
+          if (!remaining) break;
+        }
+
         clearTimeout(timer);
-        // An unreadable event, as from a gateway that cuts one in half, ends the stream without a finish reason.
+        // An unparsable event, for example one that a gateway has truncated, is treated as a temporary failure.
         const isUnreadable =
           ai.JSONParseError.isInstance(chunk.error) || ai.TypeValidationError.isInstance(chunk.error);
         throw isUnreadable ? Object.assign(chunk.error as Error, { isRetryable: true }) : chunk.error;
       }
+
       if (chunk.type === "raw" && !includeRawChunks) continue;
       await run.write(parts.of(chunk));
       if (chunk.type !== "ping") append(chunks, chunk);
@@ -97,28 +115,34 @@ async function read(
   } finally {
     cancel();
   }
+
   requireFinishReason(chunks);
   return chunks;
 }
 
 function requireFinishReason(chunks: Chunk[]): void {
   const { unified = "other", raw } = chunks.findLast((chunk) => chunk.type === "finish")?.finishReason ?? {};
-  // Many providers' classes report "other" for a stream that ended without a finish reason.
+  // Many providers report "other" for a stream that ended without a finish reason.
   if (unified === "error" || unified === "interrupted" || (unified === "other" && !raw)) {
     const message = `the model's response was interrupted (finish reason: ${raw ?? "none"})`;
     throw Object.assign(new ai.NoOutputGeneratedError({ message }), { isRetryable: unified !== "error" || !raw });
   }
 }
 
-/** Joins tokens, each of which would take some fifty bytes in the record. */
+/** Merges consecutive deltas, because each would otherwise take about fifty bytes in the record. */
 function append(chunks: Chunk[], chunk: Chunk): void {
   const last = chunks.at(-1);
-  if (last && "delta" in last && "delta" in chunk && last.type === chunk.type && last.id === chunk.id)
+  if (last && "delta" in last && "delta" in chunk && last.type === chunk.type && last.id === chunk.id) {
     chunks[chunks.length - 1] = { ...chunk, delta: last.delta + chunk.delta, ...metadataOf(chunk, last) };
-  else chunks.push(chunk);
+  } else {
+    chunks.push(chunk);
+  }
 }
 
-/** For the SDK, the latest counts. */
+/**
+ * Returns the metadata of the first chunk that has any. Pass the newest chunk first, because the AI SDK uses the
+ * latest.
+ */
 function metadataOf(...chunks: { providerMetadata?: ai.ProviderMetadata }[]): {
   providerMetadata?: ai.ProviderMetadata;
 } {
@@ -126,7 +150,7 @@ function metadataOf(...chunks: { providerMetadata?: ai.ProviderMetadata }[]): {
   return providerMetadata ? { providerMetadata } : {};
 }
 
-/** A record has dates and URLs as strings. */
+/** Restores the dates and URLs that a record stores as strings. */
 function restored(chunk: Chunk): Chunk {
   if (chunk.type === "response-metadata" && chunk.timestamp) return { ...chunk, timestamp: new Date(chunk.timestamp) };
   return withUrl(chunk);

@@ -1,4 +1,5 @@
-// Turns the chunks of one response into parts, in the form that the relay gives them and the AI SDK door expects.
+// Converts the chunks of one model response into Muster's parts, in the format that the server's AI SDK endpoint
+// expects.
 
 import type { ToolSet, wrapLanguageModel } from "ai";
 import { asText, type Fields, isFields, type Part } from "../client/values.js";
@@ -17,7 +18,7 @@ export function extra(fields: Fields): { extra?: Fields } {
 const raw = (event: Fields): Part => ({ type: "raw", protocol: "ai-sdk", event });
 
 export class ResponseParts {
-  /** The arguments so far, by the id of their call. */
+  /** The arguments streamed so far, by call id. */
   readonly #arguments = new Map<string, string>();
 
   constructor(
@@ -31,6 +32,7 @@ export class ResponseParts {
     const phase = Object.values(providerMetadata ?? {}).find((fields) => fields?.phase)?.phase;
     if (phase && metadata.extra) metadata.extra.responses = { phase };
     const type = chunk.type.startsWith("text") ? "text" : "reasoning";
+
     switch (chunk.type) {
       case "text-start":
       case "reasoning-start":
@@ -76,13 +78,18 @@ export class ResponseParts {
     }
   }
 
-  /** OpenAI returns a generated image as the result of its own tool, where only the AI SDK's clients would find it. */
+  /**
+   * OpenAI returns a generated image as the result of its built-in tool. It is also written as a file, so that clients
+   * without the AI SDK can find it.
+   */
   #imageIn({ toolName, result, preliminary }: Chunk & { type: "tool-result" }): Part[] {
     const tool = this.tools[toolName];
     const isImageTool = (tool?.type === "provider" ? tool.id : toolName).endsWith("image_generation");
     const data = isImageTool && isFields(result) && (result as Fields).result;
     if (typeof data !== "string" || preliminary) return [];
-    const media_type = data.startsWith("/9j/") ? "image/jpeg" : data.startsWith("UklGR") ? "image/webp" : "image/png";
+    let media_type = "image/png";
+    if (data.startsWith("/9j/")) media_type = "image/jpeg";
+    else if (data.startsWith("UklGR")) media_type = "image/webp";
     return [{ type: "file", url: urlOf({ data }, media_type), media_type }];
   }
 

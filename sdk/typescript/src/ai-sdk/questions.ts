@@ -1,4 +1,5 @@
-// Asks for what the SDK has stopped for: approvals, and the results of tools that the page runs.
+// Asks the client for the input that the AI SDK has stopped to wait for: tool approvals, and the results of client-side
+// tools.
 
 import { setImmediate as nextTurn } from "node:timers/promises";
 import type { JSONValue, StepResult, ToolContent, ToolSet, TypedToolCall } from "ai";
@@ -14,40 +15,49 @@ const QUESTIONS_PER_REQUEST = 32;
 type Call = TypedToolCall<ToolSet>;
 type Ask = (question: Fields) => Promise<Fields>;
 
-/** A door ends its response at the first question, and `useChat` posts no approval while another call is open. */
+/**
+ * Returns a function that sends concurrent questions in one request. A protocol endpoint ends its response at the first
+ * question, and `useChat` sends no approval while another call is open.
+ */
 function askingTogether(attempt: Attempt): Ask {
   const unsent: Fields[] = [];
   let sending: Promise<void> | undefined;
   async function sendAll(): Promise<void> {
-    // Each question comes once its record is stored.
+    // Each question reaches `send` only after its record is stored, so wait for all pending records.
     await attempt.flush();
     await nextTurn();
     sending = undefined;
     const questions = unsent.splice(0);
     while (questions.length > 0) await attempt.send("renew", { questions: questions.splice(0, QUESTIONS_PER_REQUEST) });
   }
+
   const send: Send = (question) => {
     unsent.push(question);
-    return (sending ??= sendAll());
+    sending ??= sendAll();
+    return sending;
   };
+
   return (question) => askOne(attempt, question, send) as Promise<Fields>;
 }
 
-/** The content of the message with which the SDK goes on. Empty if it has finished. */
+/** Returns the content of the tool message with which the AI SDK continues. It is empty if the agent has finished. */
 export async function answersTo(
   run: Run,
   { content, finishReason, toolCalls }: StepResult<ToolSet>,
 ): Promise<ToolContent> {
-  // The SDK runs no call of a response that was cut short.
+  // The AI SDK does not run the tool calls of a truncated response.
   if (finishReason !== "stop" && finishReason !== "tool-calls") return [];
+
   const approvalIds = new Map<string, string>();
   const ended = new Set<string>();
   for (const part of content) {
     if (part.type === "tool-result" || part.type === "tool-error") ended.add(part.toolCallId);
     if (part.type === "tool-approval-response" && !part.approved) ended.add(part.toolCall.toolCallId);
-    if (part.type === "tool-approval-request" && !part.isAutomatic)
+    if (part.type === "tool-approval-request" && !part.isAutomatic) {
       approvalIds.set(part.toolCall.toolCallId, part.approvalId);
+    }
   }
+
   const open = toolCalls.filter(({ toolCallId }) => !ended.has(toolCallId));
   const ask = askingTogether(run.attempt);
   const answers = await Promise.all(open.map((call) => answerTo(run, ask, call, approvalIds.get(call.toolCallId))));
@@ -62,27 +72,31 @@ async function answerTo(run: Run, ask: Ask, call: Call, approvalId: string | und
     const approved = value === true;
     const details = { ...(typeof reason === "string" && { reason }), ...(providerExecuted && { providerExecuted }) };
     answers.push({ type: "tool-approval-response", approvalId, approved, ...details });
-    if (!approved && run.calls.noteResult(toolCallId) && !run.isQuiet)
+    if (!approved && run.calls.noteResult(toolCallId) && !run.isQuiet) {
       await run.show([{ type: "tool_result", call: toolCallId, denied: true }], toolCallId);
+    }
     if (!approved) return answers;
   }
+
   if (providerExecuted || run.tools[toolName]?.execute) return answers;
   return [...answers, { type: "tool-result", toolCallId, toolName, output: await askForResult(run, ask, call) }];
 }
 
 function askForApproval(run: Run, ask: Ask, { toolCallId, toolName, input }: Call): Promise<Fields> {
   const prompt = `Run ${toolName} with ${JSON.stringify(input)}?`;
-  // An approval without a call writes one of its own.
+  // A quiet run has not written the tool call. Without `call`, the approval writes a tool call of its own.
   const call = run.isQuiet ? undefined : toolCallId;
   return ask({ kind: "approval", id: toolCallId, prompt, to: run.approver, call });
 }
 
 async function askForResult(run: Run, ask: Ask, { toolCallId, toolName, input }: Call): Promise<ModelOutput> {
-  if (run.isQuiet)
+  if (run.isQuiet) {
     await run.show(
       [{ type: "tool_call", id: toolCallId, name: toolName, arguments: JSON.stringify(input), done: true }],
       toolCallId,
     );
+  }
+
   const answer = await ask({ kind: "tool", id: toolCallId, call: toolCallId });
   if ("error" in answer) return { type: "error-text", value: asText(answer.error) };
   const output = (answer.value ?? null) as JSONValue;

@@ -1,4 +1,4 @@
-// One call of `run`: its steps, and what they show.
+// The state of one call of `run()`, with helpers to run its steps and write their output.
 
 import { AsyncLocalStorage } from "node:async_hooks";
 import { randomBytes } from "node:crypto";
@@ -27,7 +27,7 @@ export class Run {
   readonly isInStep: boolean;
   readonly signal: AbortSignal;
   readonly calls = new Calls();
-  /** The user's own, in the SDK's current call. An agent's `prepareCall` may choose them. */
+  /** The user's unwrapped tools for the AI SDK's current call. An agent's `prepareCall` may change them. */
   tools: ToolSet = {};
   readonly #running = new Set<Promise<unknown>>();
   #id = "";
@@ -43,6 +43,7 @@ export class Run {
     if (!attempt) throw new Fatal("the first argument of run() must be the task that the handler received");
     const current = currentRun.getStore();
     const outer = current?.attempt === attempt ? current : undefined;
+
     this.attempt = attempt;
     this.approver = approver ?? outer?.approver ?? "client";
     this.cost = cost ?? outer?.cost;
@@ -51,17 +52,24 @@ export class Run {
     this.signal = this.isInStep ? task.stepSignal() : task.signal;
   }
 
-  /** Gives the run an id for its steps. A replay recognises the run among parallel ones as it does any step. */
+  /**
+   * Records a random id that prefixes the run's steps. A replay distinguishes parallel runs by `identity`, as it does
+   * any steps.
+   */
   async begin(identity: unknown[]): Promise<void> {
     this.#id = (await step(this.attempt, { name: "agent" }, () => randomBytes(6).toString("hex"), identity)) as string;
   }
 
-  /** The SDK would hand a failed step's error to the model or drop it. So after one, no other step begins. */
+  /**
+   * Runs a step. After a step has failed, no other step starts, because the AI SDK would pass the error to the model or
+   * drop it.
+   */
   async step<Result>(options: StepOptions, work: () => Promise<Result>): Promise<Result> {
     this.throwIfFailed();
     const id = `${this.#id}:${options.id ?? ""}`;
     const running = step(this.attempt, { ...options, id }, work, []);
     this.#running.add(running);
+
     try {
       return (await running) as Result;
     } catch (error) {
@@ -72,7 +80,7 @@ export class Run {
     }
   }
 
-  /** When it is aborted, the SDK ends without waiting for its models and tools. */
+  /** Waits for the running steps. When the AI SDK is aborted, it ends without waiting for its models and tools. */
   async awaitSteps(): Promise<void> {
     await Promise.allSettled(this.#running);
   }
@@ -82,12 +90,13 @@ export class Run {
     this.signal.throwIfAborted();
   }
 
-  /** Within a step. */
+  /** Writes parts, unless the run is quiet. Call it inside a step. */
   async write(parts: Part[]): Promise<void> {
-    for (const part of this.isQuiet ? [] : parts) await this.attempt.write(asJson(part));
+    if (this.isQuiet) return;
+    for (const part of parts) await this.attempt.write(asJson(part));
   }
 
-  /** Writes in a step of its own, since other agents may run in parallel. */
+  /** Writes parts in a separate step, because other agents may be running in parallel. */
   async show(parts: Part[], id = ""): Promise<void> {
     if (parts.length === 0) return;
     await this.step({ name: "output", id }, async () => {
@@ -95,7 +104,10 @@ export class Run {
     });
   }
 
-  /** Shows what the SDK has made of the latest calls by itself, as of an invalid one. */
+  /**
+   * Writes the results that the AI SDK has produced by itself for the latest calls, such as the error for an invalid
+   * call.
+   */
   async showRest(responses: ModelMessage[]): Promise<void> {
     const parts = this.calls.restOf(responses);
     if (!this.isQuiet) await this.show(parts);

@@ -1,4 +1,5 @@
-// Turns the user's settings into ones whose models, tools, decisions and callbacks are steps.
+// Wraps the user's AI SDK settings, so that model requests, tools, approval decisions and callbacks run as recorded
+// steps.
 
 import * as ai from "ai";
 import { type Fields, isFields } from "../client/values.js";
@@ -18,7 +19,7 @@ export type Settings = Partial<Omit<StreamTextOptions, "prompt" | "messages">> &
 export type AgentSettings = Settings & { prepareCall?: (call: Settings) => Promise<Settings> };
 export type Result = ReturnType<typeof ai.streamText<ai.ToolSet>>;
 
-/** With the reason. A step shows a response while it comes, and the SDK gets it once it is recorded. */
+/** The unsupported settings, with the reason. Most conflict with streaming a response before the AI SDK receives it. */
 const REFUSED = {
   experimental_transform:
     "Muster streams the model's text before this transform runs, so clients would receive the " +
@@ -32,7 +33,9 @@ const REFUSED = {
   "include.requestBody": "Muster does not record request bodies",
 };
 
-/** The callbacks that become steps. `onChunk` is too frequent, and nothing can be recorded after `onError` or `onAbort`. */
+/**
+ * The callbacks that become steps. `onChunk` is too frequent, and nothing can be recorded after `onError` or `onAbort`.
+ */
 const CALLBACK = /^(experimental_)?on(Step|LanguageModelCall|ToolExecution|ToolCall)?(Start|End|Finish)$/;
 
 /** Returns a function that calls the SDK with a prompt or with messages. */
@@ -46,26 +49,31 @@ export function starterOf(
   refuseUnsupported(settings);
   const abortSignal = settings.abortSignal ? AbortSignal.any([run.signal, settings.abortSignal]) : run.signal;
   const call = { ...withRecordedCallbacks(run, settings), abortSignal };
-  // By default the SDK logs each error, which `run` throws anyway.
+
+  // By default, the AI SDK logs each error, which `run` throws anyway.
   const onError = (): void => {};
-  // A conversation has no system message of an end user, and with one from a backend the SDK would refuse each turn.
+  // A conversation's system messages are trusted, because end users cannot send them. By default, the AI SDK would
+  // reject every turn that has one.
   const prepared = (given: Settings): Settings => ({
     ...recorded(run, given, steering),
     allowSystemInMessages: given.allowSystemInMessages ?? readsConversation,
   });
   if (!agent) return (input) => ai.streamText({ onError, ...prepared(call), ...input } as StreamTextOptions);
 
-  if (!(agent instanceof ai.ToolLoopAgent) || agent.stream !== ai.ToolLoopAgent.prototype.stream)
+  if (!(agent instanceof ai.ToolLoopAgent) || agent.stream !== ai.ToolLoopAgent.prototype.stream) {
     throw new Fatal(
       "run() needs either streamText settings or a ToolLoopAgent that does not override stream(). If you did " +
         "pass such an agent, the package 'ai' may be installed twice. Check with `npm ls ai`",
     );
+  }
+
   const { prepareCall, ...own } = agent.settings as unknown as AgentSettings;
   const copy = new ai.ToolLoopAgent({
     onError,
     ...withRecordedCallbacks(run, own),
     prepareCall: async (given: Settings) => prepared((await prepareCall?.(given)) ?? given),
   } as never);
+
   return (input) => copy.stream({ ...call, ...input } as never);
 }
 
@@ -83,13 +91,14 @@ function recorded(run: Run, settings: Settings, steering: Steering | undefined):
   const repair = ownRepair && recordedRepair(run, ownRepair);
   const changesCalls = Boolean(repair ?? experimental_refineToolInput);
   run.tools = tools ?? {};
+
   return {
     ...settings,
-    // The model's step has the retries, since only a step can take back half an answer.
+    // The model's step does the retrying, because only a step can retract a partly streamed answer.
     maxRetries: 0,
     ...(tools && { tools: recordedTools(run, tools) }),
     ...(toolApproval && { toolApproval: recordedApproval(run, toolApproval) }),
-    // Early releases of version 7 know only the second name.
+    // Early releases of version 7 support only the second name.
     ...(repair && { repairToolCall: repair, experimental_repairToolCall: repair }),
     prepareStep: async (options) => {
       await run.showRest(options.responseMessages);
@@ -112,7 +121,10 @@ function recordedRepair(run: Run, repair: Repair): Repair {
   };
 }
 
-/** A callback that bills or saves must not do so again in each replay. The SDK ignores its errors. */
+/**
+ * Records callbacks as steps, so that one that bills or saves does not run again in a replay. Errors are ignored, as in
+ * the AI SDK.
+ */
 function withRecordedCallbacks(run: Run, settings: Fields): Settings {
   const entries = Object.entries(settings).map(([name, callback]) => {
     if (!CALLBACK.test(name) || typeof callback !== "function") return [name, callback];
@@ -123,5 +135,6 @@ function withRecordedCallbacks(run: Run, settings: Fields): Settings {
       });
     return [name, inStep];
   });
+
   return Object.fromEntries(entries) as Settings;
 }

@@ -1,5 +1,5 @@
-// Follows what a provider states about a request's tokens. The SDK reports usage only in a response's last chunk, so
-// the usage of a response that is stopped or breaks off has to come from the provider's raw events.
+// Tracks the token counts that a provider reports for a request. The AI SDK reports usage only in a response's last
+// chunk, so the usage of a stopped or interrupted response has to come from the provider's raw events.
 
 import { type Fields, isFields } from "../client/values.js";
 import type { Chunk } from "./parts.js";
@@ -30,13 +30,14 @@ export interface BilledUsage extends ModelUsage {
 
 type Counts = Record<"input" | "output" | "cached" | "cacheWrite" | "reasoning" | "total", number>;
 
-/** The tokens so far, in an event of OpenAI's two APIs, Anthropic or Gemini. */
+/** Extracts the token counts so far from an event of OpenAI's two APIs, Anthropic or Gemini. */
 function countsIn(event: Fields): Counts {
   const usage = fieldsOf(event.usage ?? event.usageMetadata ?? fieldsOf(event.message ?? event.response).usage);
   const ofInput = fieldsOf(usage.prompt_tokens_details ?? usage.input_tokens_details);
   const ofOutput = fieldsOf(usage.completion_tokens_details ?? usage.output_tokens_details);
   const { cache_read_input_tokens: read, cache_creation_input_tokens: written } = usage;
-  // Gateways send the names that do not apply with a count of 0.
+
+  // The largest count is used, because gateways send the fields that do not apply with a count of 0.
   const largest = (...names: string[]): number =>
     Math.max(...names.flatMap((name) => [usage, ofInput, ofOutput].map((fields) => sum(fields[name]))));
   return {
@@ -71,10 +72,14 @@ export class StatedUsage {
 
   billed(): BilledUsage {
     const { input: stated, output, cached, cacheWrite, reasoning, total } = this.#counts;
-    // Some gateways leave the cache's tokens out of the input, as Anthropic does.
+    // Some gateways exclude cached tokens from the input count, as Anthropic does.
     const input = cached + cacheWrite > stated ? stated + cached + cacheWrite : stated;
+
     // Some providers bill reasoning without counting it as output. Their total includes it.
-    const hidden = total ? Math.max(0, total - input - output) : reasoning > output ? reasoning : 0;
+    let hidden = 0;
+    if (total) hidden = Math.max(0, total - input - output);
+    else if (reasoning > output) hidden = reasoning;
+
     return {
       inputTokens: input,
       outputTokens: output + hidden,

@@ -1,7 +1,7 @@
-// Passes a task's steering messages to the model.
+// Passes steering messages, which users send while a task is running, to the model.
 //
-// The messages are the output of a step. They therefore count as read exactly when that step is stored, and a replay
-// gives them to the same request. The server makes a new turn of any message that no step has written.
+// The messages are written as the output of a step. They therefore count as read exactly when that step is stored, and
+// a replay passes them to the same request. The server starts a new turn for any message that no step has written.
 
 import type { ModelMessage } from "ai";
 import type { Attempt } from "../worker/attempt.js";
@@ -10,7 +10,7 @@ import type { Run } from "./run.js";
 
 export class Steering {
   readonly #run: Run;
-  /** The messages of the SDK's current call, each with the number of response messages before it. */
+  /** The steering messages of the AI SDK's current call, each with the number of response messages before it. */
   readonly #taken: { index: number; message: ModelMessage }[] = [];
 
   constructor(run: Run) {
@@ -25,7 +25,10 @@ export class Steering {
     return { role: "user", content };
   }
 
-  /** Ends a call of the SDK, and returns its response messages with the steering messages in their places. */
+  /**
+   * Ends a call of the AI SDK, and returns its response messages with the steering messages inserted where they
+   * arrived.
+   */
   mergeInto(responses: ModelMessage[]): ModelMessage[] {
     const merged = [...responses];
     for (const { index, message } of this.#taken.splice(0).reverse()) merged.splice(index, 0, message);
@@ -34,11 +37,12 @@ export class Steering {
 }
 
 async function takeUnread(attempt: Attempt): Promise<string> {
-  // If a deploy has switched steering on, the next request may be a recorded one that no model will see again.
+  // If a deployment has just enabled steering, the next request may be replayed from its record, and no model would see
+  // the messages.
   if (attempt.scope().path.some((scope) => scope.isReplaying)) return "";
   const unread = (await readSteering(attempt)).filter(({ id }) => !attempt.messageIds.has(id));
   for (const { id } of unread) attempt.messageIds.add(id);
   for (const { id, content } of unread) await attempt.write({ type: "message", id, text: content });
-  // Providers refuse a blank message.
+  // Providers reject a blank message.
   return unread.flatMap(({ content }) => (content.trim() ? content : [])).join("\n\n");
 }

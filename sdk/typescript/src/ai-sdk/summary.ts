@@ -1,4 +1,4 @@
-// A rolling summary in place of the older messages of a long conversation.
+// Replaces the older messages of a long conversation with a rolling summary.
 
 import type { LanguageModel, ModelMessage, UserModelMessage } from "ai";
 import { warnOfUnknown } from "../client/options.js";
@@ -34,24 +34,28 @@ export type Summary = Required<Omit<SummaryOptions, "model">> & { model: Languag
 
 /** @internal */
 export function checkedSummary(given: SummaryOptions | true, hasMemory: boolean): Summary {
-  // Without a memory, each turn would pay for a summary of the whole conversation.
-  if (!hasMemory)
+  // Without saved messages, each turn would pay for a summary of the whole conversation.
+  if (!hasMemory) {
     throw new Fatal(
       "`summary` requires the `memory` option if you pass `prompt` or `messages`. Summaries do not work " +
         "with `memory: null`, or inside a step",
     );
+  }
+
   const options = given === true ? {} : given;
   warnOfUnknown("a summary", options, ["afterTurns", "keepTurns", "model", "prompt"]);
   const { afterTurns = AFTER_TURNS, keepTurns = Math.min(KEEP_TURNS, afterTurns), model, prompt = PROMPT } = options;
-  if (![afterTurns, keepTurns].every(Number.isInteger) || keepTurns < 1 || keepTurns > afterTurns)
+  if (![afterTurns, keepTurns].every(Number.isInteger) || keepTurns < 1 || keepTurns > afterTurns) {
     throw new Fatal(
       "`summary.keepTurns` and `summary.afterTurns` must be whole numbers, with 1 <= keepTurns <= afterTurns",
     );
+  }
+
   return { afterTurns, keepTurns, model, prompt };
 }
 
 /**
- * Shortens `said` in place. If `write` gives no summary, all messages stay.
+ * Shortens `history` in place. If `write` returns no summary, all messages stay.
  * @internal
  */
 export async function summarise(
@@ -61,12 +65,15 @@ export async function summarise(
 ): Promise<void> {
   const turns = said.flatMap(({ role }, index) => (role === "user" ? index : []));
   if (turns.length <= afterTurns) return;
-  // A cut before a user's message never parts a call from its result.
+
+  // Cutting before a user message never separates a tool call from its result.
   const cut = turns.at(-keepTurns) as number;
   const older = said.slice(0, cut);
   const summary = await write([...older, { role: "user", content: prompt }]);
   if (!summary) return;
-  // As a message of its own it would keep the roles from alternating, and as a system message give users' words authority.
+
+  // The summary is added to a user message. A separate message would break the alternation of roles, and a system
+  // message would give the users' words authority.
   const first = said[cut] as UserModelMessage;
   const parts = typeof first.content === "string" ? [{ type: "text", text: first.content } as const] : first.content;
   const note = { type: "text", text: `[A summary of the conversation before this message: ${summary}]\n\n` } as const;

@@ -1,4 +1,4 @@
-// Makes each execution of a tool a step, and each decision whether a call needs approval.
+// Runs each tool execution as a step, and also each decision about whether a call needs approval.
 
 import type { Tool, ToolExecutionOptions, ToolSet } from "ai";
 import { asText } from "../client/values.js";
@@ -19,11 +19,12 @@ type Approval = NonNullable<Settings["toolApproval"]>;
 export const recordedTools = (run: Run, tools: ToolSet): ToolSet =>
   Object.fromEntries(Object.entries(tools).map(([name, tool]) => [name, recordedTool(run, name, tool as Tool)]));
 
-/** A replay that decided otherwise could run a tool which a person has refused. */
+/** Records approval decisions. A replay that decided differently could run a tool that a person has denied. */
 export function recordedApproval(run: Run, approval: Approval): Approval {
-  if (typeof approval === "function")
+  if (typeof approval === "function") {
     return (options) =>
       run.step({ name: "toolApproval", id: options.toolCall.toolCallId }, async () => approval(options));
+  }
   const entries = Object.entries(approval).map(([name, rule]) => [name, recordedRule(run, "toolApproval", rule)]);
   return Object.fromEntries(entries) as Approval;
 }
@@ -50,6 +51,7 @@ function recordedTool(run: Run, name: string, tool: Tool): Tool {
     onInputStart: recordedCallback(run, "onInputStart", tool.onInputStart),
     onInputAvailable: recordedCallback(run, "onInputAvailable", tool.onInputAvailable),
   };
+
   if (!tool.execute) return own as Tool;
   const { toModelOutput } = tool;
   const forModel = new Map<string, ModelOutput>();
@@ -65,7 +67,8 @@ function recordedTool(run: Run, name: string, tool: Tool): Tool {
     if (recorded.forModel) forModel.set(id, withUrl(recorded.forModel));
     return valueOf(recorded);
   }
-  // The provider may have run the tool, or the SDK itself, as it does its search for tools.
+
+  // There is no recorded output if the provider ran the tool, or the AI SDK itself, as it does for its tool search.
   const fromRecord: Tool["toModelOutput"] =
     toModelOutput && ((options) => forModel.get(options.toolCallId) ?? toModelOutput(options));
   return { ...own, execute, toModelOutput: fromRecord } as Tool;
@@ -81,10 +84,12 @@ async function executeAndShow(run: Run, name: string, tool: Tool, input: unknown
     const returned = execute.call(tool, input, options);
     if (!isAsyncIterable(returned)) return returned;
     let last: unknown;
-    for await (last of returned)
+    for await (last of returned) {
       await run.write([{ ...result, output: displayable(last), ...extra({ dynamic, preliminary: true }) }]);
+    }
     return last;
   });
+
   if (!("value" in outcome)) {
     const error = errorOf(outcome);
     await run.write([
@@ -92,20 +97,24 @@ async function executeAndShow(run: Run, name: string, tool: Tool, input: unknown
     ]);
     return outcome;
   }
+
   try {
-    // Here it gets the tool's own value, of which a record keeps no class.
+    // `toModelOutput` is called here, with the tool's original value, because a record does not preserve classes.
     const forModel = await tool.toModelOutput?.({ toolCallId, input, output: outcome.value });
     const files = filesOf(forModel);
     const output = files.length > 0 ? textOf(forModel) : displayable(outcome.value);
     await run.write([{ ...result, output, ...extra({ dynamic }) }, ...files]);
     return { value: recordable(outcome.value), ...(forModel && { forModel }) };
   } catch (error) {
-    // Another try would run the tool again.
+    // The error is fatal, because another try would run the tool again.
     throw asFinal(error);
   }
 }
 
-/** A step refuses a value that JSON would empty, such as an `Error`. The SDK accepts it, and sends the model that JSON. */
+/**
+ * Returns a value that a step can record. A step rejects a value that JSON would empty, such as an `Error`, but the AI
+ * SDK accepts it and sends its JSON to the model.
+ */
 function recordable(value: unknown): unknown {
   try {
     encodeResult("a tool's result", value);

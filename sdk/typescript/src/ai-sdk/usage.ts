@@ -1,4 +1,4 @@
-// Counts the tokens of a model's request, and their cost.
+// Reports the tokens and the cost of a model request to Muster.
 
 import type { Amount } from "../client/options.js";
 import { warnOnce } from "../worker/attempt.js";
@@ -10,10 +10,11 @@ import type { BilledUsage, StatedUsage } from "./stated-usage.js";
 /** A function that receives the model name and the token usage, and returns the cost of the request. */
 export type Cost = (model: string, usage: BilledUsage) => Amount | null | undefined;
 
-/** Within the request's step, also after a response that was stopped or broke off. */
+/** Call this inside the request's step, even if the response was stopped or interrupted. */
 export async function reportUsage(run: Run, model: string, stated: StatedUsage): Promise<void> {
   const usage = stated.billed();
   if (!usage.inputTokens && !usage.outputTokens) return stated.isFinal ? warnOfNoUsage(model) : undefined;
+
   const counts = {
     input_tokens: usage.inputTokens,
     output_tokens: usage.outputTokens,
@@ -22,24 +23,28 @@ export async function reportUsage(run: Run, model: string, stated: StatedUsage):
     cache_write_tokens: usage.cacheWriteTokens,
     reasoning_tokens: usage.reasoningTokens,
   };
+
   const tokens = Object.fromEntries(Object.entries(counts).filter(([, count]) => count > 0));
+
   let cost: Amount | undefined;
   try {
     cost = checked(run.cost?.(model, usage));
   } catch (error) {
-    // Another try would pay for the request again.
+    // The task fails without a retry, because another try would pay for the request again.
     await use(run.attempt, tokens);
     return run.attempt.failWith(new Fatal(`the \`cost\` function failed for the model "${model}": ${String(error)}`));
   }
+
   await use(run.attempt, { ...tokens, cost });
 }
 
 function checked(amount: Amount | null | undefined): Amount | undefined {
   if (amount === undefined || amount === null) return undefined;
-  if (!(Number.isFinite(Number(amount)) && Number(amount) >= 0))
+  if (!(Number.isFinite(Number(amount)) && Number(amount) >= 0)) {
     throw new RangeError(
       `${amount} is not a valid amount: the \`cost\` function must return a finite number that is 0 or more`,
     );
+  }
   return amount;
 }
 

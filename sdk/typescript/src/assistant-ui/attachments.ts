@@ -1,4 +1,4 @@
-// assistant-ui's `AttachmentAdapter`. It stores a file in Muster, so that the message has only a reference.
+// An `AttachmentAdapter` for assistant-ui. It uploads a file to Muster, so that the message contains only a reference.
 
 import { randomKey } from "../client/values.js";
 import type { UserClient } from "../react/user-client.js";

@@ -1,10 +1,11 @@
-// What a run means for the conversation's branches. assistant-ui sends only the messages of the branch that it shows, so
-// the rest comes from its tree of all messages.
+// Works out whether a request from assistant-ui edits a message, regenerates an answer, or continues an older branch of
+// the conversation. assistant-ui sends only the messages of the visible branch, so the rest comes from its tree of all
+// messages.
 
 import type { RunMessage } from "../ag-ui/door.js";
 import { InvalidRequest } from "../client/errors.js";
 
-/** The door begins the ids of an answer's messages with that of its task. */
+/** The AG-UI endpoint starts the id of each message in an answer with the id of its task. */
 const TASK_ID = /^[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}(?=-\d+$)/;
 
 export interface TreeNode {
@@ -15,9 +16,9 @@ export interface TreeNode {
 export class Branches {
   readonly #messages: RunMessage[];
   readonly #children = new Map<string | null, TreeNode["message"][]>();
-  /** The parent of each message that is sent. */
+  /** The parent id of each message in the request. */
   readonly #parents = new Map<string, string | null>();
-  /** The last message that is sent and in the tree. */
+  /** The id of the request's last message that is also in the tree. */
   #end: string | null = null;
 
   /** The tree may still lack the newest message, and lists siblings oldest first. */
@@ -27,6 +28,7 @@ export class Branches {
     for (const { message, parentId } of tree) {
       this.#children.set(parentId, [...(this.#children.get(parentId) ?? []), message]);
     }
+
     for (const { id, role } of messages) {
       const parent = parents.get(id);
       if (parent !== undefined) this.#end = id;
@@ -34,7 +36,10 @@ export class Branches {
     }
   }
 
-  /** An edit has a new id, but the door replaces a turn only for a message with that turn's id. */
+  /**
+   * Gives edited messages their original ids. An edit has a new id, but the server replaces a turn only if the message
+   * has that turn's id.
+   */
   withOriginalIds(): RunMessage[] {
     return this.#messages.map((message) => {
       const original =
@@ -43,7 +48,10 @@ export class Branches {
     });
   }
 
-  /** If the run regenerates a later message of an answer: the user's message before it. Only a whole turn can be repeated. */
+  /**
+   * If the request regenerates a later message of an answer, returns the id of the user message before that answer.
+   * Only a whole turn can be regenerated.
+   */
   regeneratedTurn(): string | undefined {
     if (this.#messages.at(-1)?.role === "user" || this.#end === null) return undefined;
     const isAnswered = ({ role, status }: TreeNode["message"]): boolean =>
@@ -52,19 +60,23 @@ export class Branches {
     return this.#messages.findLast(({ role }) => role === "user")?.id;
   }
 
-  /** If a new message continues a branch that is not the newest: the task of that branch's last turn. */
+  /** If a new message continues a branch other than the newest, returns the task id of that branch's last turn. */
   olderHead(): string | undefined {
     const last = this.#messages.at(-1);
     if (last?.role !== "user") return undefined;
+
     const replacesTurn =
       this.#siblings(last).some(({ id, role }) => id !== last.id && role === "user") ||
       this.#children.get(last.id)?.some(({ status }) => status?.type !== "running");
+
     const earlier = this.#messages.slice(0, -1);
     const isOlder = (message: RunMessage): boolean => (this.#siblings(message).at(-1) ?? message).id !== message.id;
     if (replacesTurn || !earlier.some(isOlder)) return undefined;
+
     const answer = earlier.slice(earlier.findLastIndex(({ role }) => role === "user") + 1);
     const task = answer.map(({ id }) => TASK_ID.exec(id)?.[0]).find(Boolean);
     if (task) return task;
+
     throw new InvalidRequest(
       "The conversation cannot continue from this answer, because the answer has no task id. " +
         "Regenerate the answer, and send your message again.",

@@ -32,7 +32,7 @@ export interface MusterRuntimeOptions
  */
 export function useMusterRuntime(client: UserClient, options: MusterRuntimeOptions): AgUiAssistantRuntime {
   const { target, threadId, onThreadIdChange, conversations, ...passed } = options;
-  // An object, so that each switch makes a thread, also one that comes back to the same id.
+  // The id is wrapped in an object, so that every switch creates a new thread, even a switch back to the same id.
   const [shown, setShown] = useState({ id: threadId });
   const [isLoading, setLoading] = useState(true);
   const thread = useMemo(() => new Thread(client, target, shown.id), [client, target, shown]);
@@ -47,6 +47,7 @@ export function useMusterRuntime(client: UserClient, options: MusterRuntimeOptio
     if (id !== threadId) onThreadIdChange?.(id);
     return { messages: [] };
   };
+
   const threadList = {
     threadId: shown.id,
     threads,
@@ -59,6 +60,7 @@ export function useMusterRuntime(client: UserClient, options: MusterRuntimeOptio
       if (id === shown.id) await runtime.threads.switchToNewThread();
     },
   };
+
   const runtime: AgUiAssistantRuntime = useAgUiRuntime({
     ...passed,
     agent: thread.agent,

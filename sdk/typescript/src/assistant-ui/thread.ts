@@ -1,4 +1,5 @@
-// The thread that a page shows: its agent, and the requests that assistant-ui does not make itself.
+// The conversation that an assistant-ui page shows. It provides the page's AG-UI agent, and makes the requests that
+// assistant-ui does not make itself.
 
 import { HttpAgent } from "@ag-ui/client";
 import type { AgUiAssistantRuntime } from "@assistant-ui/react-ag-ui";
@@ -10,7 +11,9 @@ import type { Exchange } from "../react/responses.js";
 import { patiently, type UserClient } from "../react/user-client.js";
 import { Branches } from "./branches.js";
 
-/** Connections in a row that may be cut at once. A stream that cannot be read at all must end as an error. */
+/**
+ * How many connections in a row may break quickly. A stream that can never be read must eventually end with an error.
+ */
 const CUTS_MAX = 5;
 const STEADY_MS = 10_000;
 
@@ -27,7 +30,10 @@ export class Thread {
   readonly #target: string;
   readonly #id: string;
   #page: Page | undefined;
-  /** The last request that changes the conversation. A stop must neither overtake its run nor hit the next. */
+  /**
+   * The last request that changes the conversation. Such requests are sent in order, so that a stop neither overtakes
+   * its run nor stops the next one.
+   */
   #requests: Promise<unknown> = Promise.resolve();
   #cuts = 0;
 
@@ -43,13 +49,16 @@ export class Thread {
     void this.#load(page);
   }
 
-  /** The running turn goes on. */
+  /** Stops showing the thread. The running turn continues on the server. */
   leave(): void {
     this.#page = undefined;
     this.agent.abortRun();
   }
 
-  /** assistant-ui cancels a run for its stop button, but also in order to leave the thread or start another run at once. */
+  /**
+   * Stops the turn, unless the cancellation has another cause. assistant-ui also cancels a run when it leaves the
+   * thread or starts another run.
+   */
   cancelled(): void {
     queueMicrotask(() => {
       const page = this.#page;
@@ -59,10 +68,10 @@ export class Thread {
     });
   }
 
-  /** A run without messages brings the history, and follows the running turn. */
+  /** Loads the history and follows the running turn, by starting a run without messages. */
   async #load(page: Page): Promise<void> {
     page.setLoading(true);
-    // The messages on the page may be another user's, and the request may fail.
+    // Clear the page first, because its messages may belong to another user and the request may fail.
     page.runtime.thread.reset();
     try {
       const conversation = await askThread<{ head_task_id: string | null }>(this.#client, this.#id, "GET");
@@ -83,16 +92,21 @@ export class Thread {
     const regenerated = input.resume ? undefined : branches.regeneratedTurn();
     if (regenerated !== undefined) thread?.startRun({ parentId: regenerated });
     signal?.throwIfAborted();
+
     const head = branches.olderHead();
     const exchange = await this.#inTurn(async () => {
       const sending = { method: "PATCH", body: { head_task_id: head } };
       if (head) await patiently(() => this.#client.json(pathOf("conversations", this.#id), sending));
       return openRun(this.#client, this.#target, { ...input, messages: branches.withOriginalIds() });
     });
+
     return asResponse(this.#follow(exchange, signal as AbortSignal));
   }
 
-  /** assistant-ui would add the text of a second connection to that of the first, so a cut loads the thread anew. */
+  /**
+   * Yields the run's events, and reloads the thread if the connection breaks. assistant-ui would append a second
+   * connection's text to the first one's.
+   */
   async *#follow(exchange: Exchange, signal: AbortSignal): AsyncGenerator<RunEvent, void> {
     const opened = performance.now();
     try {

@@ -1,4 +1,5 @@
-// An attempt without a claim: it replays a task's records, runs no step, sends nothing, and stops where they end.
+// A read-only attempt for `muster-agents check`. It replays a task's step records with new handler code, runs no step,
+// sends nothing, and stops where the records end.
 
 import { Api } from "../client/api.js";
 import { MusterError } from "../client/errors.js";
@@ -10,22 +11,24 @@ import { isFinished, isOpen, ROOT, STARTED, type StepRecord } from "../worker/re
 import type { Operation, Scope, Wait } from "../worker/scope.js";
 import type { Claim, UsageAnswer } from "../worker/transport.js";
 
-/** As long as a worker holds a waiting task, in which other branches go on and a short sleep ends. */
+/** How long a worker keeps a waiting task before parking it. Meanwhile other branches continue and short sleeps end. */
 const HOLD_MS = 2_000;
 
-/** A result for each step that the new code has added, by its name. */
+/** A mock result for each step that the new code has added, by step name. */
 export type Added = ReadonlyMap<string, unknown>;
 
 export class ReadOnlyApi extends Api {
   override async request<T>(method: string, path: string, body?: object): Promise<T> {
-    // Signing a file's address stores nothing.
+    // Creating a signed URL is allowed, because it stores nothing.
     if (/^\/api\/v1\/files\/[^/]+\/url\b/.test(path)) return super.request(method, path, body);
-    if (method !== "GET")
+    if (method !== "GET") {
       throw new MusterError(
         "this request was blocked, because `muster-agents check` must not change data on the server",
         "read_only",
       );
-    // A steering message that has no record would lead the handler beyond its records.
+    }
+
+    // Steering messages are hidden, because one without a record would lead the handler beyond its records.
     return path.endsWith("?steering=true") ? ([] as T) : super.request(method, path);
   }
 }
@@ -33,7 +36,7 @@ export class ReadOnlyApi extends Api {
 export const hasFunction = ({ operation: { kind } }: Scope): boolean => kind === "step" || kind === "branch";
 
 function mustBeReached(record: StepRecord): boolean {
-  // A cleanup followed a failure that a later try need not have.
+  // A record flagged as cleanup followed a failure that may not happen in a later try.
   if (record.kind === "message" || record.left_behind || record.cleanup) return false;
   if (record.key.startsWith(STARTED)) return false;
   return isOpen(record) || record.state?.idempotency_key !== undefined || isFinished(record);
@@ -41,9 +44,9 @@ function mustBeReached(record: StepRecord): boolean {
 
 export class CheckAttempt extends Attempt {
   override readonly isCheck = true;
-  /** The records as the server has them, by their keys. */
+  /** The records as the server has stored them, by key. */
   readonly stored = new Map<string, StepRecord>();
-  /** What the handler has written that a replay takes to be in the stream already. */
+  /** The output that the replay has dropped, because it assumes that the stream already has it. */
   readonly dropped: Part[] = [];
   hasReturned = false;
   error: Error | undefined;
@@ -61,7 +64,7 @@ export class CheckAttempt extends Attempt {
     return Promise.resolve({ wait_ms: 0, is_spent: false });
   }
 
-  /** The operations at which the handler's branches stand. */
+  /** The operations at which the handler's branches have stopped. */
   get stops(): Scope[] {
     return this.#stops.filter((scope) => scope.parent?.open.has(scope));
   }
@@ -71,7 +74,7 @@ export class CheckAttempt extends Attempt {
     return this.#isOver || (this.replay.isWaiting && this.replay.waits.length === this.stops.length);
   }
 
-  /** The records that the handler has yet to come to, without those inside steps. */
+  /** The records that the handler has yet to reach, excluding those inside steps. */
   get unreached(): StepRecord[] {
     const { replay } = this;
     const races = this.stops.flatMap(({ path }) => path.filter(({ operation }) => operation.kind === "race"));
@@ -91,7 +94,7 @@ export class CheckAttempt extends Attempt {
     while (!this.hasStopped && performance.now() < deadline) await this.changed.wait(deadline - performance.now());
   }
 
-  /** A branch may be at work between two operations, and still come to the records that are unreached. */
+  /** Waits for branches that are busy between two operations, because they may still reach the remaining records. */
   async awaitOtherBranches(deadline: number): Promise<void> {
     while (!this.#isOver && this.unreached.length > 0 && performance.now() < deadline) {
       if (!(await this.changed.wait(HOLD_MS))) return;
@@ -110,10 +113,11 @@ export class CheckAttempt extends Attempt {
     within?: Scope,
   ): Promise<T> {
     const workOrStop: typeof work = (scope, record) => {
-      // Questions and calls go on as far as `wait`, since they first compare themselves with their records.
+      // Questions and calls continue until they wait, because they first compare themselves with their records.
       const needsStop = hasFunction(scope) || operation.kind === "sleep" || operation.kind === "event";
       return needsStop && !isFinished(record) && !this.#mayPass(scope) ? this.#stop(scope, {}) : work(scope, record);
     };
+
     const running = super.operation(operation, workOrStop, within);
     running.catch((error: unknown) => {
       if (error instanceof ReplayDiverged) this.diverged ??= operation;
@@ -136,14 +140,14 @@ export class CheckAttempt extends Attempt {
 
   /** Whether an operation without a finished record may end. */
   #mayPass({ operation: { kind, digest }, label, isRestored, order }: Scope): boolean {
-    // A checkpoint shows that a call has ended only by its order.
+    // In an older library's checkpoint, only the `order` shows that a call has ended.
     if (isRestored) return kind === "call" && order !== undefined;
     const isAdded = kind === "step" && this.#added.has(label);
     const isShort = kind === "sleep" && Number(digest) <= HOLD_MS;
     return (isAdded || isShort) && this.unreached.length > 0;
   }
 
-  /** It ends only by throwing, when the attempt or its race is over. */
+  /** Stops a branch at this operation. The promise never resolves, and rejects when the attempt or its race ends. */
   #stop(scope: Scope, wait: Wait): Promise<never> {
     this.#stops.push(scope);
     return super.wait(scope, wait, () => false) as Promise<never>;

@@ -1,4 +1,5 @@
-// The command `muster-agents check`: loads a worker's file, checks its handlers instead of serving, and reports.
+// The command `muster-agents check`. It loads a worker's file, replays the parked (waiting) tasks with its handlers
+// instead of serving, and prints a report.
 
 import { once } from "node:events";
 import { existsSync, realpathSync } from "node:fs";
@@ -25,11 +26,11 @@ The exit code is 1 if a task would diverge, and 2 if the check could not run.`;
 
 const DIVERGES = 1;
 const MISUSE = 2;
-/** How long the first worker of a file waits for others that start with it. */
+/** How long to wait, after a file's first worker has started, for others that start with it. */
 const OTHER_WORKERS_MS = 100;
-/** How long a file that has been loaded may take to run its worker. */
+/** How long a loaded file may take to start its worker. */
 const START_MS = 30_000;
-/** In the order of the report. */
+/** The label of each verdict, in the order of the report. */
 const VERDICTS: Record<Verdict, string> = {
   diverges: "would diverge",
   unchecked: "not fully checked",
@@ -57,6 +58,7 @@ function readArguments(args: string[]) {
     json: { type: "boolean" },
     help: { type: "boolean", short: "h" },
   } as const;
+
   try {
     return { ...parseArgs({ args: args.slice(0, end), allowPositionals: true, options }), rest: args.slice(end + 1) };
   } catch (error) {
@@ -64,10 +66,15 @@ function readArguments(args: string[]) {
   }
 }
 
-/** Runs a file until it runs its workers, which then never return. Of one that does not, gives those with handlers. */
+/**
+ * Runs a file until it starts its workers, whose `run` and `serve` are replaced and never return. If it starts none,
+ * returns the workers that have handlers.
+ */
 async function workersOf(file: string, args: string[]): Promise<Worker[]> {
   if (!existsSync(file)) throw misuse(`there is no file named ${file}: check the path`);
-  const [running, defined] = [new Set<Worker>(), new Set<Worker>()];
+  const running = new Set<Worker>();
+  const defined = new Set<Worker>();
+
   const started = new Promise<void>((resolve) => {
     Worker.prototype.run = Worker.prototype.serve = function (this: Worker) {
       running.add(this);
@@ -75,16 +82,19 @@ async function workersOf(file: string, args: string[]): Promise<Worker[]> {
       return new Promise(() => {});
     };
   });
+
   const addHandler = Reflect.get(Worker.prototype, "add") as (...rest: unknown[]) => Worker;
   Worker.prototype.add = function (this: Worker, ...rest: unknown[]) {
     defined.add(this);
     return addHandler.apply(this, rest);
   };
+
   process.env[CHECKING] = "1";
-  // So that the file takes itself for the program.
+  // The file must see itself as the main program.
   process.argv = [process.execPath, realpathSync(file), ...args];
   process.setSourceMapsEnabled(true);
   installLoader();
+
   const loaded = import(pathToFileURL(file).href);
   const idle = (): Promise<unknown> => Promise.race([once(process, "beforeExit"), sleep(START_MS, 0, { ref: false })]);
   await Promise.race([started, loaded.then(idle)]);
@@ -98,9 +108,12 @@ function asText(tasks: CheckedTask[], counts: Record<string, number>): string {
       (task) => task.verdict === verdict && task.problem,
     )) {
       const finding = `${capability}: ${words}\n  ${problem}\n  ${advice}`;
-      if (!idsByFinding.get(finding)?.push(id)) idsByFinding.set(finding, [id]);
+      const ids = idsByFinding.get(finding) ?? [];
+      ids.push(id);
+      idsByFinding.set(finding, ids);
     }
   }
+
   const findings = [...idsByFinding].map(([finding, ids]) => `${[finding, ...ids].join("\n  ")}\n\n`);
   const summary = Object.entries(VERDICTS).map(([verdict, words]) => `${counts[verdict]} ${words}`);
   return `${findings.join("")}${tasks.length} parked: ${summary.join(", ")}`;
@@ -111,15 +124,19 @@ async function reportOn(args: string[]): Promise<{ text: string; code: number }>
   if (options.help) return { text: USAGE, code: 0 };
   const [file] = positionals;
   if (!file || positionals.length > 1) throw misuse(`specify exactly one file.\n\n${USAGE}`);
+
   const timeoutMs = Number(options.timeout ?? 30) * 1000;
   if (!(timeoutMs > 0)) throw misuse("--timeout must be positive");
   const added = new Map(options.added?.map(addedStep));
+
   const workers = await workersOf(file, rest);
   const registrations = workers.flatMap((worker) => [...worker.registrations.values()]);
-  if (registrations.length === 0)
+  if (registrations.length === 0) {
     throw misuse(
       `${file} has no worker with a handler: pass the file that creates the Worker and registers its handlers`,
     );
+  }
+
   const apis = workers.map((worker) => new ReadOnlyApi(worker.options, "MUSTER_KEY"));
   const tasks = await new Check(registrations, added, timeoutMs).run(apis);
   const counts = Object.fromEntries(
@@ -129,21 +146,24 @@ async function reportOn(args: string[]): Promise<{ text: string; code: number }>
   return { text, code: counts.diverges ? DIVERGES : 0 };
 }
 
-/** Ends the process, since a handler may hang. */
+/** Runs the command and then ends the process, because a handler may hang. */
 export async function check(args: string[]): Promise<void> {
   const print = process.stdout.write.bind(process.stdout);
   // What the worker's code prints goes to stderr, so that stdout has only the report.
   process.stdout.write = process.stderr.write.bind(process.stderr);
   let exitCode: number | undefined;
-  // The worker's code may end the process too, which must not pass for a verdict.
+
+  // The worker's code may also end the process, and its exit code must not be mistaken for a verdict.
   process.on("exit", () => {
-    if (exitCode === undefined)
+    if (exitCode === undefined) {
       console.error(
         "muster-agents: the program ended before its worker was checked. Make sure that the file does not " +
           "call process.exit() while it loads",
       );
+    }
     process.exitCode = exitCode ?? MISUSE;
   });
+
   try {
     const { text, code } = await reportOn(args);
     await new Promise((resolve) => print(`${text}\n`, resolve));
@@ -152,5 +172,6 @@ export async function check(args: string[]): Promise<void> {
     console.error(`muster-agents: ${error instanceof MusterError ? error.message : inspect(error)}`);
     exitCode = MISUSE;
   }
+
   process.exit();
 }

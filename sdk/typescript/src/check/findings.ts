@@ -1,4 +1,5 @@
-// Judges a replay that has stopped: what would go wrong with its task, and what to do. It does no I/O.
+// Evaluates a replay that `muster-agents check` has stopped. It determines whether the task would diverge from its
+// records, and what the user should do. It does no I/O.
 
 import { Conflict, NotFound, Unauthorized, Unavailable } from "../client/errors.js";
 import { type Part, textOf } from "../client/values.js";
@@ -56,7 +57,7 @@ export function unreadable(error: Error): Finding {
   return finding("unchecked", "unreadable", null, `A request failed: ${error.message}`, advice);
 }
 
-/** `streamed` are the parts that readers have for good. */
+/** Returns the finding for a replay. `streamed` has the parts that are final in the task's stream. */
 export function judge(attempt: CheckAttempt, streamed: Part[]): Finding {
   const { unreached, stops, stored, replay } = attempt;
   const error = attempt.fault ?? attempt.error;
@@ -67,11 +68,14 @@ export function judge(attempt: CheckAttempt, streamed: Part[]): Finding {
     const advice = "Move slow work into a step, or increase the timeout of the check.";
     return finding("unchecked", "timeout", unreached[0].name, problem, advice);
   }
+
   const steps = stops.filter((scope) => hasFunction(scope) && scope.isRestored);
   const failed = steps.filter(({ key }) => !isOpen(stored.get(key) as StepRecord));
-  // The way to what began after a failed step leads through that step.
+
+  // Records that began after a failed step can only be reached through that step, so they do not count as skipped.
   const passed = unreached.find(({ began = 0 }) => failed.every((scope) => began < scope.began));
   if (passed) return judgePassed(attempt, passed);
+
   const late = errorAtEnd(attempt);
   if (late) return judgeError(attempt, late, unreached[0]);
   if (!hasSameText(attempt, textOf(streamed))) {
@@ -83,9 +87,11 @@ export function judge(attempt: CheckAttempt, streamed: Part[]): Finding {
       `${NEW_VERSION}`;
     return finding("diverges", "output_differs", null, problem, advice);
   }
+
   const [hiding] = unreached[0] ? failed : steps.filter(({ key }) => replay.records.inside(key).length > 0);
   const outer = hiding?.path[1];
   if (!outer) return OK;
+
   const problem =
     `The check stopped at the ${named(outer.operation.kind, outer.label)}. That operation would have to ` +
     "run again, but the check only replays recorded results.";
@@ -103,20 +109,23 @@ function judgeError(attempt: CheckAttempt, error: Error, unreached: StepRecord |
     return finding("diverges", "replay_diverged", attempt.diverged?.label ?? null, problem, NEW_VERSION);
   }
   if ([NotFound, Unauthorized, Conflict, Unavailable].some((Class) => error instanceof Class)) return unreadable(error);
+
   const step = unreached?.name ?? null;
   const place = unreached ? `before ${recorded(unreached)}` : "after its recorded operations";
   const problem = `The handler raises ${error.name} ${place}: ${error.message}`;
-  // A task that waits for its next try may have thrown the same on the old code.
+
+  // A task that is waiting for its next try may have thrown the same error with the old code.
   const isNew = unreached !== undefined || attempt.stops.length > 0 || isFatal(error);
   if (isNew && !(error instanceof Retry)) return finding("diverges", "raises", step, problem, NEW_VERSION);
   return finding("unchecked", "raises", step, problem, "Check whether the old code raises the same error.");
 }
 
-/** For a record that the replay has not come to. */
+/** Returns the finding for a record that the replay has not reached. */
 function judgePassed(attempt: CheckAttempt, record: StepRecord): Finding {
   const diverges = (reason: string, problem: string, advice = NEW_VERSION): Finding =>
     finding("diverges", reason, record.name, problem, advice);
   if (attempt.hasReturned) return diverges("ends_early", `The handler ends before ${recorded(record)}.`);
+
   const added = attempt.stops.flatMap(({ path }) => path.slice(1)).find(({ isRestored }) => !isRestored);
   if (!added) return diverges("left_behind", `The handler skips ${recorded(record)}.`);
   const problem = `The handler reaches a new ${named(added.operation.kind, added.label)} before ${recorded(record)}`;
@@ -125,11 +134,15 @@ function judgePassed(attempt: CheckAttempt, record: StepRecord): Finding {
     const ifAdded = `If you added the step, check again with \`--added ${added.label}\`.`;
     return diverges("new_step", `${problem}.`, `${ifRenamed} ${ifAdded}`);
   }
+
   if (errorAtEnd(attempt)) return diverges("replay_diverged", `${problem}, and would fail with replay_diverged.`);
   return diverges("left_behind", `${problem}, so the recorded operation may run again.`);
 }
 
-/** What a worker would throw as it completes or parks the task. It does neither while a step has to run. */
+/**
+ * Returns the error that a worker would throw when it completes or parks the task. It does neither while a step has to
+ * run.
+ */
 function errorAtEnd({ replay, hasReturned, stops }: CheckAttempt): Error | undefined {
   try {
     if (hasReturned) replay.checkOutput(replay.root);
@@ -140,22 +153,26 @@ function errorAtEnd({ replay, hasReturned, stops }: CheckAttempt): Error | undef
   }
 }
 
-/** The handler's own text must be in the stream in its order, and the records must account for the rest. */
+/** Whether the handler's own text appears in the stream in the same order, and the records account for the rest. */
 function hasSameText({ dropped, stored, replay }: CheckAttempt, streamed: string): boolean {
   let at = 0;
-  // Parts with an id are folded into the place of their first.
+  // Parts with an id are skipped, because they are merged at the position of their first fragment.
   for (const piece of dropped.filter(({ id }) => id === undefined).map((part) => textOf([part]))) {
     const found = streamed.indexOf(piece, at);
     if (found < 0) return false;
     at = found + piece.length;
   }
+
   if (![...stored.values()].every(hasAllOutput)) return true;
   const records = replay.records.inside(ROOT).flatMap(({ key }) => stored.get(key) ?? []);
   const ofSteps = records.flatMap(({ marks, output = [] }) => (marks ? (output as Part[]) : []));
   return textOf([...dropped, ...ofSteps]).length === streamed.length;
 }
 
-/** No record has what an open step or relay, an earlier try or a race's loser has streamed. Nor has a checkpoint's step. */
+/**
+ * Whether a record has all the output that its operation streamed. That is not so for an open step or streaming call,
+ * an earlier try, a race's loser, or a step from an older library's checkpoint.
+ */
 function hasAllOutput({ kind, status, tries, digest, state }: StepRecord): boolean {
   if (state?.relayed !== undefined) return status !== "waiting" && !state.output_omitted;
   if (kind !== "step") return kind !== "handler" && kind !== "race";

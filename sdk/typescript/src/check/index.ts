@@ -1,4 +1,4 @@
-// Checks workers' handlers against the tasks that are parked on a server.
+// Checks whether handlers can resume the tasks that are parked (waiting without a worker) on a server.
 
 import { pathOf } from "../client/api.js";
 import { InvalidRequest, NotFound } from "../client/errors.js";
@@ -44,7 +44,7 @@ export class Check {
     readonly timeoutMs: number,
   ) {}
 
-  /** Each task that one of these keys may replay, with its finding. */
+  /** Returns a finding for each task that one of these clients is allowed to replay. */
   async run(apis: ReadOnlyApi[]): Promise<CheckedTask[]> {
     tolerateInterruptions();
     const parked = new Map<string, [ReadOnlyApi, ParkedTask]>();
@@ -60,6 +60,7 @@ export class Check {
     const alike = this.registrations.filter((served) => canonicalName(served.capability) === canonicalName(capability));
     const serving = alike.find((served) => [null, served.version, ...(served.continues ?? [])].includes(version));
     if (!serving) return unserved(capability, version, alike.length > 0);
+
     try {
       const stopped = await this.#inSlot(() => this.#replay(api, id, serving));
       return stopped ? await this.#judge(api, stopped) : OK;
@@ -83,7 +84,8 @@ export class Check {
 
   async #replay(api: ReadOnlyApi, id: string, served: Registration): Promise<Stopped | undefined> {
     const claim = await nextClaim(api, id);
-    // Such a task begins anew. Its handler would do all its work here, with nothing to compare.
+    // A task without records starts from the beginning. Its handler would do all its work here, with nothing to compare
+    // it to.
     if (!claim.records && !claim.checkpoint) return undefined;
     const { parts: streamed } = await api.turn(id);
     const attempt = new CheckAttempt(api, claim, this.added);
@@ -93,12 +95,13 @@ export class Check {
     return { attempt, streamed, deadline };
   }
 
-  /** Needs no slot, since it mostly waits. */
+  /** Runs outside the limit on concurrent replays, because it mostly waits. */
   async #judge(api: ReadOnlyApi, { attempt, streamed, deadline }: Stopped): Promise<Finding> {
     await attempt.awaitOtherBranches(deadline);
     const finding = judge(attempt, streamed);
     attempt.interrupt("parked", { isLost: true });
-    // A task that was claimed meanwhile may have a newer stream than records, or have refused a read.
+    // If a worker claimed the task meanwhile, its stream may be newer than the records, or a read may have been
+    // rejected.
     const hasResumed = finding !== OK && (await nextClaim(api, attempt.task.id)).attempt !== attempt.claim.attempt;
     return hasResumed ? RESUMED : finding;
   }

@@ -1,4 +1,4 @@
-// The API's documents about an agent's money, work and teams.
+// The types of the API's responses about an agent's balance, activity and teams.
 
 /** The balance of an agent. The amounts are decimal strings. */
 export interface Balance {

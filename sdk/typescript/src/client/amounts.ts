@@ -1,4 +1,4 @@
-// Exact amounts of money: integer millionths inside the library, and decimal strings outside it.
+// Converts amounts of money, which are integer millionths inside the library and decimal strings outside it.
 
 import { InvalidRequest } from "./errors.js";
 
@@ -6,12 +6,13 @@ const MICROS_PER_UNIT = 1_000_000n;
 const MICROS_MAX = 2n ** 63n - 1n;
 const DECIMAL = /^(\d+)(?:\.(\d{1,6})0*)?$/;
 
-/** It never rounds, so a number such as `0.1 + 0.2` is an error. */
+/** Parses an amount into millionths. It never rounds, so a number such as `0.1 + 0.2` is an error. */
 export function toMicros(amount: unknown, name = "an amount"): bigint {
   const isScalar = typeof amount === "string" || typeof amount === "number";
   const [, whole, fraction = ""] = (isScalar && DECIMAL.exec(String(amount))) || [];
   const micros = whole && BigInt(whole) * MICROS_PER_UNIT + BigInt(fraction.padEnd(6, "0"));
   if (typeof micros === "bigint" && micros <= MICROS_MAX) return micros;
+
   const rule = 'must be a decimal number that is 0 or more and has at most six decimal places, such as "2.50"';
   throw new InvalidRequest(`${name} ${rule}, but it is ${isScalar ? amount : typeof amount}`, "invalid_amount");
 }

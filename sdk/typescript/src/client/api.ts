@@ -1,4 +1,4 @@
-// REST requests and event streams, repeated while the server is away.
+// The HTTP client for Muster's REST API and event streams. It retries requests while the server is unavailable.
 
 import { routeTo, uploadRouteTo } from "#network";
 import { Conflict, InvalidRequest, MusterError, NotFound, Unauthorized, Unavailable } from "./errors.js";
@@ -6,12 +6,12 @@ import type { Route, Sending } from "./route.js";
 import { findUrl, Key, type KeyFunction } from "./settings.js";
 import type { Fields, Turn } from "./values.js";
 
-/** A server that has never answered is more likely a wrong address than an outage. */
+/** Retries end sooner if the server has never responded, because a wrong address is then more likely than an outage. */
 const FIRST_CONTACT_MS = 5_000;
 const OUTAGE_MS = 300_000;
-/** An idle event stream gets a comment every 15 seconds. */
+/** The server sends a comment on an idle event stream every 15 seconds, so a longer silence means a dead connection. */
 const SILENCE_MAX_MS = 40_000;
-/** `fetch` does not tell how far an upload is, so one gets the time that it needs at this rate. */
+/** `fetch` does not report upload progress, so an upload's timeout is the time that it would need at this rate. */
 const UPLOAD_BYTES_PER_MS_MIN = 16;
 const CONCURRENT_REQUESTS = 32;
 const PAGE_ITEMS_MAX = 100;
@@ -42,11 +42,15 @@ interface Envelope {
   message?: string;
 }
 
-/** What one request or stream keeps between its tries. */
+/** The state of one request or stream across its retries. */
 interface Tries {
-  /** Kept until Muster refuses it, since a key's function may fail during an outage too. */
+  /**
+   * The key is reused until the server rejects it, because the function that returns a key may also fail during an
+   * outage.
+   */
   key: string;
   hasRenewed?: boolean;
+  // The time of each consecutive failure.
   failures: number[];
 }
 
@@ -55,18 +59,21 @@ export const headersWith = (key: string): Record<string, string> => ({
   "content-type": "application/json",
 });
 
-/** Stays well below the ten seconds for which a disconnected worker keeps its claims. */
+/**
+ * Waits before a retry. The delay stays well below the ten seconds for which a disconnected worker keeps its claims.
+ */
 export function backOff(failures: number, error?: MusterError): Promise<void> {
   const ms = Number(error?.details.retry_after_ms ?? 0) + 125 * 2 ** Math.min(failures, 4) * (1 - Math.random() / 2);
   return new Promise((resolve) => setTimeout(resolve, ms));
 }
 
 export function pathOf(collection: string, name: string): string {
-  if (/^\.*$/.test(name))
+  if (/^\.*$/.test(name)) {
     throw new InvalidRequest(
       `"${name}" is not a valid name or id for ${collection}: it must not be empty or consist only of dots`,
       "invalid_payload",
     );
+  }
   return `/api/v1/${collection}/${encodeURIComponent(name)}`;
 }
 
@@ -85,7 +92,7 @@ export class Api {
     this.#route = routeTo(this.url);
   }
 
-  /** With the key that was used last. */
+  /** The request headers, with the most recently used key. */
   get headers(): Record<string, string> {
     return headersWith(this.key.latest);
   }
@@ -95,7 +102,7 @@ export class Api {
     return (envelope.data ?? envelope) as T;
   }
 
-  /** Muster takes the same upload twice as one. */
+  /** Uploads a file. Retrying is safe, because the server stores a repeated upload only once. */
   async upload<T>(path: string, body: Blob, mediaType: string): Promise<T> {
     const tries: Tries = { key: await this.key.current(), failures: [] };
     for (;;) {
@@ -103,39 +110,49 @@ export class Api {
         const headers = { ...headersWith(tries.key), "content-type": mediaType };
         return (await this.#sendOnce(path, { method: "POST", body, headers })).data as T;
       } catch (error) {
-        // A file that has changed or gone fails like an outage, and this throws its own error.
+        // A local file that was changed or deleted fails like a network error. Reading it here throws the real error
+        // instead.
         await body.slice(-1).arrayBuffer();
         await this.#recover(error, tries);
       }
     }
   }
 
-  /** Exactly `size` bytes. After an interruption it asks for the rest. */
+  /** Downloads exactly `size` bytes. After an interruption, it requests only the rest. */
   async *bytes(path: string, size: number): AsyncGenerator<Uint8Array, void> {
     const tries: Tries = { key: await this.key.current(), failures: [] };
-    for (let given = 0; given < size; ) {
+    let given = 0;
+    while (given < size) {
       const connection = new AbortController();
       try {
         const headers = { ...headersWith(tries.key), ...(given > 0 && { range: `bytes=${given}-` }) };
         const response = await this.#receive(this.#fetch(path, { headers, signal: connection.signal }), connection);
-        if (!response.body || (response.status !== 200 && response.status !== 206))
+        if (!response.body || (response.status !== 200 && response.status !== 206)) {
           throw this.#refusal(response.status, parse(await this.#receive(response.text(), connection)));
+        }
+
         const reader = (response.body as ReadableStream<Uint8Array>).getReader();
-        // A proxy may ignore the range.
-        for (let place = response.status === 206 ? given : 0; ; ) {
+        // A proxy may ignore the range and send the file from its start.
+        let place = response.status === 206 ? given : 0;
+        for (;;) {
           const { value } = await this.#receive(reader.read(), connection);
           if (!value) break;
           place += value.length;
-          if (place > size)
+          if (place > size) {
             throw new MusterError(
               `the download from ${this.url} returned more bytes than the size of the file`,
               "invalid_response",
             );
+          }
+
           if (place <= given) continue;
           const piece = value.subarray(given - place);
-          [given, tries.failures.length, tries.hasRenewed] = [place, 0, false];
+          given = place;
+          tries.failures.length = 0;
+          tries.hasRenewed = false;
           yield piece;
         }
+
         if (given < size) throw this.unreachable("the download was interrupted");
       } catch (error) {
         if (given < size || !(error instanceof Unavailable)) await this.#recover(error, tries);
@@ -145,22 +162,25 @@ export class Api {
     }
   }
 
-  /** All pages of a history, oldest turn first. */
+  /** Returns all turns of a history, oldest first. */
   async turns(path: string): Promise<Turn[]> {
     return (await this.#pages<Turn>(path)).reverse().flat();
   }
 
-  /** The items of a list, or the first `limit` of them. */
+  /** Returns the items of a paginated list, up to `limit`. */
   async list<T>(path: string, limit = Infinity): Promise<T[]> {
     const [route, filter] = path.split("?");
     const query = `${filter ? `${filter}&` : ""}limit=${Math.min(limit, PAGE_ITEMS_MAX)}`;
     return (await this.#pages<T>(`${route}?${query}`, limit)).flat().slice(0, limit);
   }
 
-  /** All pages of a list, or as many as have `enough` items. */
+  /** Fetches pages until the list ends or they contain at least `minItems` items. */
   async #pages<T>(path: string, enough = Infinity): Promise<T[][]> {
     const pages: T[][] = [];
-    for (let page = path, count = 0; ; ) {
+    let page = path;
+    let count = 0;
+
+    for (;;) {
       const { data, meta } = await this.#envelope("GET", page);
       pages.push(data as T[]);
       count += (data as T[]).length;
@@ -173,7 +193,9 @@ export class Api {
     return (await this.request<[Turn]>("GET", `${pathOf("tasks", task)}/history?limit=1`))[0];
   }
 
-  /** Resumes after every interruption, so the caller decides when the stream has ended. */
+  /**
+   * Yields server-sent events. It reconnects after every interruption, so the caller decides when the stream has ended.
+   */
   async *events<T>(path: string, after: string, signal?: AbortSignal): AsyncGenerator<T, never> {
     const tries: Tries = { key: await this.key.current(), failures: [] };
     for (;;) {
@@ -181,12 +203,14 @@ export class Api {
       const disconnect = (): void => connection.abort();
       signal?.throwIfAborted();
       signal?.addEventListener("abort", disconnect);
+
       try {
         const headers = { ...headersWith(tries.key), accept: "text/event-stream", "last-event-id": after };
         const response = await this.#receive(this.#fetch(path, { headers, signal: connection.signal }), connection);
         if (!response.body || !response.headers.get("content-type")?.includes("text/event-stream")) {
           throw this.#refusal(response.status, parse(await this.#receive(response.text(), connection)));
         }
+
         this.#patienceMs = OUTAGE_MS;
         const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();
         for await (const { id, event, data } of readEvents(
@@ -197,6 +221,7 @@ export class Api {
           after = id ?? after;
           yield { event, ...JSON.parse(data ?? "{}") } as T;
         }
+
         throw this.unreachable("the stream was interrupted");
       } catch (error) {
         signal?.throwIfAborted();
@@ -210,9 +235,8 @@ export class Api {
 
   unreachable(why: string): Unavailable {
     const proxy = this.#route?.proxy;
-    const [route, advice] = proxy
-      ? [` through the proxy ${proxy}`, "add Muster's host name to NO_PROXY"]
-      : ["", "start it with `muster dev`"];
+    const route = proxy ? ` through the proxy ${proxy}` : "";
+    const advice = proxy ? "add Muster's host name to NO_PROXY" : "start it with `muster dev`";
     return new Unavailable(
       `Cannot reach Muster at ${this.url}${route} (${why}): ${advice}, or correct MUSTER_URL.`,
       "unreachable",
@@ -234,11 +258,13 @@ export class Api {
   async #sendOnce(path: string, init: Omit<Sending, "signal">): Promise<Envelope> {
     this.#requests += 1;
     if (this.#requests > CONCURRENT_REQUESTS) await new Promise<void>((resolve) => this.#queued.push(resolve));
+
     try {
       const connection = new AbortController();
       const sendingMs = init.body instanceof Blob ? init.body.size / UPLOAD_BYTES_PER_MS_MIN : 0;
       const sending = this.#fetch(path, { ...init, signal: connection.signal });
       const response = await this.#receive(sending, connection, sendingMs);
+
       const envelope = parse(await this.#receive(response.text(), connection));
       const isOfMuster = "data" in envelope || "token" in envelope || "delivered" in envelope;
       if (isOfMuster) this.#patienceMs = OUTAGE_MS;
@@ -251,7 +277,10 @@ export class Api {
   }
 
   #fetch(path: string, sending: Sending): Promise<Response> {
-    const route = sending.body instanceof Blob ? (this.#uploadRoute ??= uploadRouteTo(this.url)) : this.#route;
+    const isUpload = sending.body instanceof Blob;
+    if (isUpload) this.#uploadRoute ??= uploadRouteTo(this.url);
+
+    const route = isUpload ? this.#uploadRoute : this.#route;
     return route ? route.fetch(this.url + path, sending) : fetch(this.url + path, sending);
   }
 
@@ -274,26 +303,32 @@ export class Api {
       tries.key = await this.key.current();
       return;
     }
+
     const { failures } = tries;
     const [since = performance.now()] = failures;
     if (!(error instanceof Unavailable) || performance.now() - since > this.#patienceMs) throw error;
-    await backOff(failures.push(performance.now()), error);
+
+    failures.push(performance.now());
+    await backOff(failures.length, error);
   }
 
   #refusal(status: number, envelope: Envelope): MusterError {
     const [first] = envelope.errors ?? [];
     const { message, details = {} } = first ?? { message: envelope.message, details: { reason: envelope.error } };
     const code = message && typeof details.reason === "string" ? details.reason : "unreachable";
+
     const advice: Record<string, string> = {
       unreachable: this.unreachable(`HTTP ${status}`).message,
       unauthenticated: `${this.url} rejected this key (${message})${this.key.advice}.`,
       method_not_allowed: `${this.url} does not have this API route: correct MUSTER_URL.`,
       route_not_found: `${this.url} does not have this API route: correct MUSTER_URL, or upgrade the server.`,
     };
+
     const mayPass =
       (status === 408 || status === 429 || status >= 500 || code === "idempotency_pending") &&
       code !== "agent_unavailable";
     const Class = mayPass ? Unavailable : (ERROR_CLASSES[code === "task_ended" ? 409 : status] ?? InvalidRequest);
+
     return new Class(
       advice[code] ?? message ?? code,
       code,
@@ -317,6 +352,7 @@ async function* readEvents(read: () => Promise<string | undefined>): AsyncGenera
     const lines = text.split("\n");
     lines[0] = unfinished + lines[0];
     unfinished = lines.pop() ?? "";
+
     for (const line of lines) {
       const colon = line.indexOf(":");
       if (colon >= 0) {

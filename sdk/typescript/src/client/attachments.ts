@@ -1,16 +1,16 @@
-// Gives a history the content of its stored files, within a budget.
+// Loads the content of stored files into a conversation history, up to a limit on bytes and files.
 //
-// A replay decides alike, since only the files' order and their sizes count, and a file never changes.
+// A replay loads the same files, because only their order and sizes matter, and a stored file never changes.
 
 import { MusterError } from "./errors.js";
 import { referencedId, type StoredFile } from "./file-values.js";
 import type { Transfers } from "./transfers.js";
 import type { Part, Turn } from "./values.js";
 
-/** As base64 this is within the 32 MB that Anthropic allows a request. */
+/** As base64, this is within Anthropic's limit of 32 MB per request. */
 const BYTES_MAX = 20 * 1024 * 1024;
 const FILES_MAX = 100;
-/** What providers fetch from an address. */
+/** The media types that model providers can download from a URL. */
 const FETCHED_TYPE = /^(image\/(png|jpe?g|gif|webp|\*)|application\/pdf|audio\/|video\/)/i;
 
 /** Specifies how stored files appear in a history. */
@@ -28,7 +28,7 @@ export interface HistoryFiles {
   files?: "content" | "reference" | "url" | undefined;
 }
 
-/** A file that was deleted gives nothing. */
+/** Returns `undefined` if the file has been deleted or damaged. */
 async function unlessDeleted<T>(request: Promise<T>): Promise<T | undefined> {
   try {
     return await request;
@@ -41,14 +41,15 @@ async function unlessDeleted<T>(request: Promise<T>): Promise<T | undefined> {
 function base64Of(bytes: Uint8Array): string {
   if (typeof Buffer === "function") return Buffer.from(bytes.buffer, bytes.byteOffset, bytes.length).toString("base64");
   let text = "";
-  for (let start = 0; start < bytes.length; start += 8192)
+  for (let start = 0; start < bytes.length; start += 8192) {
     text += String.fromCharCode(...bytes.subarray(start, start + 8192));
+  }
   return btoa(text);
 }
 
-/** One for each reading of a conversation. */
+/** Tracks the limits for one read of a conversation. */
 export class Attachments {
-  /** The parts that have got their content. */
+  /** The parts whose content has been loaded. */
   readonly loaded: Part[] = [];
   readonly #transfers: Transfers;
   readonly #mode: NonNullable<HistoryFiles["files"]>;
@@ -56,33 +57,37 @@ export class Attachments {
   #filesLeft = FILES_MAX;
 
   constructor(transfers: Transfers, { files = "content" }: HistoryFiles = {}) {
-    if (!["content", "reference", "url"].includes(files))
+    if (!["content", "reference", "url"].includes(files)) {
       throw new TypeError('`files` must be "content", "reference" or "url"');
+    }
     this.#transfers = transfers;
     this.#mode = files;
   }
 
-  /** Changes the turns' messages. What a handler has written stays a reference. */
+  /** Loads the files of the turns' messages in place. Files that a handler has written remain references. */
   async loadTurns(turns: Turn[]): Promise<Turn[]> {
     const messages = turns.flatMap(({ context, message }) => [...(context ?? []), ...(message ? [message] : [])]);
     await this.load(messages.flatMap(({ parts }) => parts));
     return turns;
   }
 
-  /** Changes parts, which are given oldest first. A later call gets what is left of the budget. */
+  /**
+   * Loads the files of these parts in place. The parts are oldest first. A later call gets what is left of the limits.
+   */
   async load(parts: Part[]): Promise<void> {
     if (this.#mode === "reference") return;
     const stored = parts.flatMap((part) => {
       const id = part.type === "file" && referencedId(part.url);
       return id ? [{ part, id }] : [];
     });
+
     const newest = stored.reverse().slice(0, this.#filesLeft);
     this.#filesLeft -= newest.length;
     const found = await Promise.all(newest.map(({ id }) => unlessDeleted(this.#transfers.metadata(id))));
     await Promise.all(newest.map(({ part }, place) => this.#loadOne(part, found[place])));
   }
 
-  /** It takes from the budget before it awaits anything, and so in the order of the calls. */
+  /** Deducts from the byte limit before it awaits anything, so that the files count in the order of the calls. */
   async #loadOne(part: Part, file: StoredFile | undefined): Promise<void> {
     if (!file) return;
     if (this.#mode === "url" && FETCHED_TYPE.test(part.media_type ?? "")) {

@@ -1,10 +1,11 @@
-// Decodes text by its byte order mark, then its declared charset, then as UTF-8, and then as Windows-1252.
+// Decodes text of an unknown encoding. It tries the byte order mark, the declared charset, UTF-8 and Windows-1252, in
+// that order.
 
 const MARKS = Object.entries({ "utf-8": [0xef, 0xbb, 0xbf], "utf-16le": [0xff, 0xfe], "utf-16be": [0xfe, 0xff] });
 
 function decodeAs(encoding: string, bytes: Uint8Array, fatal: boolean): string {
   const decoder = new TextDecoder(encoding, { fatal });
-  // Unless they stream, some releases of Node read Windows-1252 as Latin-1, which has no euro sign.
+  // Unless they are in streaming mode, some Node releases decode Windows-1252 as Latin-1, which has no euro sign.
   return decoder.decode(bytes, { stream: decoder.encoding === "windows-1252" });
 }
 
@@ -26,7 +27,9 @@ function encodingOf(bytes: Uint8Array, mediaType: string): string {
   return isValid("utf-8", bytes) ? "utf-8" : "windows-1252";
 }
 
-/** All the bytes decide the encoding, because the first `bytesMax` may end within a character. */
+/**
+ * Decodes the first `bytesMax` bytes. The encoding is detected from all bytes, because the cut may split a character.
+ */
 export function decodeText(bytes: Uint8Array, mediaType = "", bytesMax = bytes.length): string {
   return decodeAs(encodingOf(bytes, mediaType), bytes.subarray(0, bytesMax), false);
 }

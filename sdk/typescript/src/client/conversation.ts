@@ -1,4 +1,4 @@
-// A conversation, as its caller sees it.
+// The client's handle for a conversation.
 
 import { type Api, pathOf } from "./api.js";
 import { Attachments, type HistoryFiles } from "./attachments.js";

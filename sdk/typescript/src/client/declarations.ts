@@ -1,4 +1,4 @@
-// Sends the declaration of a schedule or a rule, and logs the warnings about it.
+// Creates or replaces a schedule or a rule, and logs the warnings about it.
 
 import type { Api } from "./api.js";
 import { InvalidRequest, NotFound } from "./errors.js";
@@ -10,7 +10,10 @@ const entriesOf = (value: unknown): [string, unknown][] => (isFields(value) ? Ob
 const valueAt = (root: unknown, path: string[]): unknown =>
   path.reduce((value, name) => (isFields(value) ? value[name] : undefined), root);
 
-/** The paths of the tags, amounts and limits that JSON would lose. */
+/**
+ * Returns the paths of the tags, amounts and limits that JSON would lose, because they are undefined, NaN or in a
+ * `Map`.
+ */
 function lostPaths(options: unknown, path: string[] = []): string[][] {
   return entriesOf(options).flatMap(([option, value]) => {
     const here = [...path, option];
@@ -23,8 +26,8 @@ function lostPaths(options: unknown, path: string[] = []): string[][] {
 }
 
 /**
- * Rejects a declaration that would lose a value. If an earlier release has stored it without that value, it only warns,
- * because programs repeat their declarations at every start.
+ * Sends a declaration, and rejects it if a value would be lost. If an earlier release has already stored the
+ * declaration without that value, it only warns, because programs repeat their declarations at every start.
  */
 export async function declare<View>(
   api: Api,
@@ -40,10 +43,12 @@ export async function declare<View>(
     const stored = await readStored().catch((error: unknown) => {
       if (!(error instanceof NotFound)) throw error;
     });
-    if (!stored || lost.some((names) => (valueAt(stored, names) ?? null) !== null))
+    if (!stored || lost.some((names) => (valueAt(stored, names) ?? null) !== null)) {
       throw new InvalidRequest(problem, "invalid_payload");
+    }
     warnings.push(`${problem}. This call ignored the invalid field. Correct or remove the field.`);
   }
+
   const declared = await api.request<View & { name: string; warnings?: string[] }>("PUT", path, request);
   for (const warning of [...warnings, ...(declared.warnings ?? [])]) console.warn(`${declared.name}: ${warning}`);
   return declared;

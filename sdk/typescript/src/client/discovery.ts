@@ -71,9 +71,11 @@ export async function discover(
         "invalid_payload",
       );
     }
+
     if (value !== undefined && value !== null) query.set(parameter, String(value));
   }
+
   const found = await api.list<AgentSummary>(`/api/v1/agents/discover?${query.toString()}`, limit);
-  // Each page is ranked anew, so an agent that goes offline meanwhile can be on two.
+  // Remove duplicates. Each page is ranked separately, so an agent that goes offline meanwhile can appear on two pages.
   return [...new Map(found.map((agent) => [agent.id, { ...agent, capability }])).values()];
 }

@@ -1,4 +1,4 @@
-// The files of the machine, where there is one.
+// File system access for uploads and downloads, in runtimes that have a file system.
 
 import { randomUUID } from "node:crypto";
 import fs from "node:fs";
@@ -8,9 +8,10 @@ import { dirname, join } from "node:path";
 import type { Disk } from "./route.js";
 
 async function open(path: string): Promise<Blob> {
-  // `openAsBlob` does not say why it fails, and takes a pipe for an empty file.
-  if (!(await stat(path)).isFile())
+  // The path is checked first, because `openAsBlob` does not say why it fails, and treats a pipe as an empty file.
+  if (!(await stat(path)).isFile()) {
     throw new TypeError(`${path} is not a regular file: open it as a stream, and pass the stream`);
+  }
   return fs.openAsBlob(path);
 }
 

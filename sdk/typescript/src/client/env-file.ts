@@ -1,4 +1,4 @@
-// What `#env-file` is in Node.
+// Reads `./.env`. The import `#env-file` resolves to this file in Node.
 
 import { readFileSync } from "node:fs";
 import { decodeText } from "./charset.js";

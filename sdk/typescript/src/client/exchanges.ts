@@ -1,7 +1,8 @@
-// Puts a history in the order that the strictest providers and chat templates demand.
+// Normalizes a conversation history into the message order that the strictest model providers and chat templates
+// require.
 //
-// At most one system message comes first. Then the user and the assistant alternate, beginning with the user. Before
-// the assistant answers it may call tools, and each call has an id of its own and a result.
+// At most one system message comes first. Then the user and the assistant alternate, starting with the user. The
+// assistant may call tools before it answers, and each call has a unique id and a result.
 
 import { File, withoutFiles } from "./files.js";
 import { fieldsAt, isReasoning, Reasoning } from "./reasoning.js";
@@ -24,13 +25,13 @@ const NO_MESSAGE = "[No message]";
 export const NO_ANSWER = "[No answer]";
 const NO_RESULT = "[No result]";
 const SYSTEM_ROLES = ["system", "developer"];
-/** Anthropic's characters, and OpenAI's lengths. */
+/** The characters that Anthropic allows in a tool call's id, and the length that OpenAI allows. */
 const CALL_ID = /^[\w-]{1,40}$/;
 const NAME_CHARS_MAX = 64;
-/** A longer text may be why its turn has failed. In characters, or for a file in bytes. */
+/** A longer text may be the reason why its turn failed. The unit is characters, or bytes for a file. */
 const HARMLESS_LENGTH_MAX = 32 * 1024;
 
-/** White space is what any of the libraries' languages takes for it. */
+/** Whether a text is only whitespace in any of the libraries' languages, so that all three libraries agree. */
 const isBlank = (text: string): boolean => !/[^\s\x1c-\x1f\x85]/.test(text);
 
 class ToolCall {
@@ -50,7 +51,7 @@ class ToolCall {
   get input(): Fields {
     try {
       const input = fieldsAt(JSON.parse(asText(this.part.arguments)));
-      // No request can carry half a surrogate pair, which is all that `stringify` escapes like this.
+      // No request can carry an unpaired surrogate. `JSON.stringify` escapes only those in this form.
       return /(?<!\\)(\\\\)*\\ud[89a-f]/.test(JSON.stringify(input)) ? {} : input;
     } catch {
       // A turn that was stopped may end within the arguments.
@@ -63,19 +64,19 @@ class ToolCall {
     const text = asText(withoutFiles(error ?? result.output, isOlder));
     this.hasResult = true;
     this.isError = error !== undefined;
-    // Anthropic refuses an error without a text.
+    // Anthropic rejects an error without text.
     this.result = this.isError && isBlank(text) ? "error" : text;
   }
 }
 
 /**
- * A replay recognises steps and calls by their arguments. So a task that an older library began keeps getting that
- * library's message lists for these messages. They decode fewer charsets, and lack the reasons for denials and the
- * AI SDK's file names.
+ * The messages that must be converted exactly as an older library did. A replay matches steps by their arguments, so a
+ * task that an older library started must keep getting the same message lists. Those decode fewer charsets, and lack
+ * the reasons for denials and the AI SDK's file names.
  */
 export const olderMessages = new WeakSet<HistoryMessage>();
 
-/** What every provider takes as one message, with the results of its tool calls. */
+/** One message as every provider accepts it, together with the results of its tool calls. */
 export class Exchange {
   readonly files: File[] = [];
   readonly calls: ToolCall[] = [];
@@ -114,12 +115,13 @@ export class Exchange {
   }
 }
 
-/** A file that does not suit the API becomes text. */
+/** Normalizes the messages. A file that the provider's API does not support is replaced with text. */
 export function exchangesOf(messages: HistoryMessage[], suits: (file: File) => boolean): Exchange[] {
   const reader = new Reader(suits);
   for (const [place, message] of messages.entries()) reader.read(message, place === messages.length - 1);
   const said = reader.exchanges.filter(({ role, isEmpty }) => role === "user" || !isEmpty);
   if (said.length === 0) return [];
+
   const [system, ...later] = said.filter(({ role }) => SYSTEM_ROLES.includes(role));
   for (const exchange of later) system?.extend(exchange);
   return [...(system ? [system] : []), ...alternating(said.filter(({ role }) => !SYSTEM_ROLES.includes(role)))];
@@ -136,23 +138,23 @@ function alternating(exchanges: Exchange[]): Exchange[] {
   return listed.map((exchange) => (exchange.isEmpty ? new Exchange("user", [NO_MESSAGE]) : exchange));
 }
 
-/** Splits messages into exchanges, and gives each result to its call. */
+/** Splits history messages into normalized messages, and matches each tool result to its call. */
 class Reader {
   readonly exchanges: Exchange[] = [];
   readonly #suits: (file: File) => boolean;
-  /** The last exchange, if it is of the message that is being read. */
+  /** The last normalized message, if it belongs to the history message that is being read. */
   #open: Exchange | undefined;
   /** Whether a text would continue the last paragraph. */
   #isInText = false;
   #isSuspect = false;
   #isOlder = false;
-  /** By a call's id in the history: the newest exchange with such a call. Some models count anew in each reply. */
+  /** The newest message that contains each tool call id. Some models reuse ids in every reply. */
   readonly #callers = new Map<string, Exchange>();
-  /** The calls that the client was asked to run, by the ids of their questions. */
+  /** The ids of the calls that the client was asked to run, by question id. */
   readonly #asked = new Map<unknown, string>();
-  /** The calls that need approval, by the ids of their questions. */
+  /** The ids of the calls that need approval, by question id. */
   readonly #approvals = new Map<unknown, string>();
-  /** The reasons for denials, by their calls. */
+  /** The reason for each denial, by call id. */
   readonly #reasons = new Map<string, string>();
   readonly #ids = new Set<string>();
 
@@ -165,12 +167,15 @@ class Reader {
     this.#isOlder = olderMessages.has(message);
     this.#open = undefined;
     this.#isSuspect = message.suspect === true && !SYSTEM_ROLES.includes(role);
+
     for (const part of message.parts.filter(({ parent }) => parent === undefined)) {
       this.#readTools(part);
       if (role !== "tool") this.#readContent(role, part, isLast);
     }
+
     if (role === "tool" && message.text) this.#addResult("", { output: message.text });
-    // A later message may still bring a result, but it replaces none.
+
+    // A later message may still supply a missing result, but must not replace an existing one.
     for (const [id, { calls }] of this.#callers) {
       if (!calls.some(({ part, hasResult }) => part.id === id && !hasResult)) this.#callers.delete(id);
     }
@@ -193,7 +198,7 @@ class Reader {
     } else if (type === "reasoning" && role === "assistant") {
       this.#exchange(role).reasoning.add(part);
     } else if (type === "raw" && role === "user" && (protocol === "openai" || protocol === "ag-ui")) {
-      // These doors keep an attachment that has no URL as a raw part.
+      // These protocol endpoints store an attachment that has no URL as a raw part.
       this.#addParagraph(role, "[Attachment, not shown]");
     } else if (type === "raw" && role === "assistant" && protocol === "openai") {
       const delta = fieldsAt(part, "event", "delta");
@@ -230,12 +235,12 @@ class Reader {
     return this.#open;
   }
 
-  /** The exchange for content, which providers want before the calls. */
+  /** Returns the message to add content to. Providers require content to precede the tool calls. */
   #exchange(role: string): Exchange {
     return this.#open?.role === role && !this.#open.hasCalls ? this.#open : this.#begin(role);
   }
 
-  /** The exchange for a call. After a result the model has replied anew. */
+  /** Returns the message to add a tool call to. A call that follows a result belongs to a new reply of the model. */
   #reply(): Exchange {
     const open = this.#open;
     return open?.role === "assistant" && !open.calls.some(({ hasResult }) => hasResult)
@@ -243,7 +248,7 @@ class Reader {
       : this.#begin("assistant");
   }
 
-  /** Of a suspect message's long text, only both ends. */
+  /** Shortens a long text to its start and end, if its message may have caused a turn to fail. */
   #shown(text: string): string {
     const characters = this.#isSuspect ? [...text] : [];
     if (characters.length <= HARMLESS_LENGTH_MAX) return text;
@@ -268,17 +273,20 @@ class Reader {
     let id = part.id ?? "";
     const caller = this.#reply();
     this.#callers.set(id, caller);
+
     for (let number = this.#ids.size; this.#ids.has(id) || !CALL_ID.test(id); number++) {
-      // Nine letters and digits, which is the only form that Mistral takes.
+      // The new id has nine letters and digits, which is the only format that Mistral accepts.
       id = `call${`${number}`.padStart(5, "0")}`;
     }
+
     this.#ids.add(id);
     caller.calls.push(new ToolCall(part, id));
     return caller;
   }
 
   #addResult(id: string, result: Fields): void {
-    // No API takes a result without a call, and as a user's message it would pass for an instruction.
+    // A missing call is made up. No API accepts a result without a call, and as a user message the result could be
+    // mistaken for an instruction.
     const caller = this.#callers.get(id) ?? this.#addCall({ type: "tool_call", id });
     const calls = caller.calls.filter(({ part }) => part.id === id);
     const call = calls.find(({ hasResult }) => !hasResult) ?? calls.at(-1);

@@ -1,4 +1,5 @@
-// A file as JSON: how it names a stored file, and how it gets into a message or an input. It does no I/O.
+// The JSON representation of files: how it refers to a stored file, and how files are added to a message or an input.
+// It does no I/O.
 
 import { InvalidRequest } from "./errors.js";
 import { type Fields, isFields } from "./values.js";
@@ -37,18 +38,18 @@ export function urlOf(file: FileLike): string {
   return url;
 }
 
-/** Nothing unless Muster stores the file. */
+/** Returns the file's id, or `undefined` if the file is not stored in Muster. */
 export function idOf(file: FileLike): string | undefined {
   const url = urlOf(file);
   const named = typeof file === "string" ? file : file.file_id;
   return referencedId(url) ?? ID.exec(named ?? "")?.[0] ?? WHOLE_SIGNED.exec(url)?.[1];
 }
 
-/** With references in place of signed addresses, which differ in each replay. */
+/** Replaces signed file URLs, which differ in each replay, with stable references. */
 export const withoutSignatures = (text: string): string =>
   text.includes("?expires=") ? text.replace(EACH_SIGNED, referenceTo("$1")) : text;
 
-/** A part's `id` means something else than a file's: parts with the same one are joined. */
+/** Converts a file to a part. The file's `id` is removed, because parts with the same `id` are merged. */
 export function partOf(file: Attachment): Fields {
   const part: Fields = { media_type: UNKNOWN_TYPE, ...(file as Fields), type: "file", url: urlOf(file) };
   delete part.id;
@@ -57,37 +58,46 @@ export function partOf(file: Attachment): Fields {
 
 export function messageWith(message: unknown, files: readonly Attachment[]): Fields {
   const given = isFields(message) ? message : { parts: message ? [{ type: "text", text: message }] : [] };
-  if (!Array.isArray(given.parts))
+  if (!Array.isArray(given.parts)) {
     throw new InvalidRequest("to attach files, the message must be a string or have a `parts` list", "invalid_payload");
+  }
   return { ...given, parts: [...(given.parts as unknown[]), ...files.map(partOf)] };
 }
 
-/** What a replay recognises a child by. Children with one text and other files must not be taken for each other. */
+/**
+ * Returns the value by which a replay matches a child task. It includes the files, so that children with the same text
+ * and different files are not confused.
+ */
 export const identityOf = (input: unknown, files: readonly Attachment[] | null | undefined): unknown =>
   files?.length ? [input, files.map(urlOf)] : input;
 
 export function inputWith(input: unknown, files: readonly Attachment[]): Fields {
   const given = input ?? {};
-  if (!isFields(given) || given.files !== undefined)
+  if (!isFields(given) || given.files !== undefined) {
     throw new InvalidRequest(
       'cannot attach files to this input. Pass a string, or an object that does not already have a "files" key',
       "invalid_payload",
     );
+  }
   return { ...given, files };
 }
 
-/** Those of a turn's message, and not of its context. */
+/**
+ * Returns the files in a task's input. For a conversation turn, only the files of its message count, not those of its
+ * context.
+ */
 export function filesOf(input: unknown): TaskFile[] {
   const { text, message } = isFields(input) ? input : {};
   return filesIn(typeof text === "string" && isFields(message) && Array.isArray(message.parts) ? message : input);
 }
 
-/** The references and `file` parts anywhere in a value. */
+/** Returns the file references and `file` parts anywhere in a value. */
 function filesIn(value: unknown): TaskFile[] {
   if (Array.isArray(value)) return value.flatMap(filesIn);
   if (!isFields(value)) return [];
   const { type, url, name, media_type, size } = value;
   if (typeof url !== "string" || (type !== "file" && !referencedId(url))) return Object.values(value).flatMap(filesIn);
+
   const id = idOf(value as { url: string });
   const file: TaskFile = {
     type: "file",
@@ -96,5 +106,6 @@ function filesIn(value: unknown): TaskFile[] {
     name: typeof name === "string" ? name : "",
     media_type: typeof media_type === "string" ? media_type : UNKNOWN_TYPE,
   };
+
   return [typeof size === "number" ? { ...file, size } : file];
 }

@@ -1,4 +1,5 @@
-// A history's files: what each one is, which APIs take it, and the text that stands for it at the others.
+// A file in a conversation history. It detects the file's type, knows which model providers accept it, and supplies
+// replacement text for the others.
 
 import { decodeText } from "./charset.js";
 import { InvalidRequest } from "./errors.js";
@@ -6,7 +7,7 @@ import { referenceTo, UNKNOWN_TYPE as UNKNOWN } from "./file-values.js";
 import { isFields, type Part } from "./values.js";
 
 const PDF = "application/pdf";
-/** The formats that every provider takes. Anthropic refuses a file whose bytes are of another format than its type. */
+/** The formats that every provider accepts. Anthropic rejects a file whose content does not match its media type. */
 const SIGNATURES = new Map([
   ["image/png", /^\x89PNG/],
   ["image/jpeg", /^\xff\xd8\xff/],
@@ -14,32 +15,37 @@ const SIGNATURES = new Map([
   ["image/webp", /^RIFF....WEBP/s],
   [PDF, /^%PDF-/],
 ]);
-/** HEIC and AVIF, BMP, TIFF, and SVG or a web page, which people save under the names of the formats above. */
+/** HEIC, AVIF, BMP, TIFF, SVG and HTML, which people often save with the extension of a format above. */
 const OTHER_SIGNATURE = /^(....ftyp|BM|II\*\x00|MM\x00\*|<)/s;
 const OTHER_IMAGE_URL = /^[^?#]*\.(avif|bmp|heic|heif|ico|svg|tif|tiff)([?#]|$)/i;
 const CONTROL_CHARACTER = /[\x00-\x08\x0e-\x1a]/;
 /** The fields in which MCP, providers and frameworks put a file's type and its base64. */
 const TYPE_FIELDS = ["media_type", "mediaType", "mime_type", "mimeType"];
 const CONTENT_FIELDS = ["data", "base64", "blob"];
-/** A shorter string may as well be a word or an id. */
+/** A shorter string could also be a word or an id. */
 const BASE64_CHARS_MIN = 64;
 
 /** Anthropic allows 5 MiB of base64. */
 const IMAGE_BYTES_MAX = ((5 * 1024 * 1024) / 4) * 3;
 const IMAGE_SIDE_PIXELS_MAX = 8000;
-/** One long log must not fill the model's context in every later turn. */
+/**
+ * The limit for a text file in an earlier message, so that one long log does not fill the model's context in every
+ * later turn.
+ */
 const EARLIER_TEXT_BYTES_MAX = 256 * 1024;
 const URL_CHARS_MAX = 2048;
 
 export class File {
   readonly name: string;
-  /** In lower case, and without parameters. */
+  /** The media type in lower case, without parameters. */
   readonly mediaType: string;
-  /** Empty if the file has its content. */
+  /** The file's URL. It is empty if the content is inline. */
   readonly link: string = "";
-  /** Empty unless Muster stores the file, and the part has its content or a signed address. */
+  /**
+   * The `muster:file:` reference of a stored file whose part has its content or a signed URL. Otherwise it is empty.
+   */
   readonly reference: string;
-  /** One character for each byte, since browsers have no `Buffer`. */
+  /** The content as a string with one character per byte, because browsers have no `Buffer`. */
   readonly #content: string = "";
   /** The media types of the part and of its URL, whose parameters may name a charset. */
   readonly #declaredTypes: string = "";
@@ -51,12 +57,14 @@ export class File {
     this.name = part.name ?? "";
     this.reference = typeof part.file_id === "string" ? referenceTo(part.file_id) : "";
     this.#isInLastMessage = isInLastMessage;
+
     const [prefix, header] = /^data:([^,]*),?/i.exec(url)?.map((text) => text.toLowerCase()) ?? [];
     if (prefix === undefined || header === undefined) {
       this.link = url;
       this.mediaType = essence(declared) === "image/*" && OTHER_IMAGE_URL.test(url) ? UNKNOWN : essence(declared);
       return;
     }
+
     const body = percentDecoded(url.slice(prefix.length));
     this.#content = header.endsWith("base64") ? fromBase64(body) : body;
     this.#declaredTypes = `${declared};${header}`;
@@ -84,7 +92,7 @@ export class File {
     return this.#content !== "" || /^https:\/\//i.test(this.link);
   }
 
-  /** A provider would fetch an s3:// address with the application's rights. */
+  /** Other schemes are excluded, because a provider would fetch an s3:// URL with the application's permissions. */
   get #isReachable(): boolean {
     return this.#isInlineOrHttps || /^http:\/\//i.test(this.link);
   }
@@ -105,14 +113,20 @@ export class File {
     return this.#isImageOrPdf && this.#isInlineOrHttps && !this.#isLargeImage;
   }
 
-  /** The provider is unknown. A file that only some take can thus fail its own turn, but no later one. */
+  /**
+   * The AI SDK's provider is unknown. A file that only some providers accept is sent only in the last message, so it
+   * can fail its own turn but no later one.
+   */
   suitsAiSdk(): boolean {
     if (!this.#isInLastMessage) return this.suitsAnthropic();
     const isRecording = /^(audio|video)\//.test(this.mediaType);
     return (this.#isImageOrPdf && this.#isReachable) || (isRecording && this.#isInlineOrHttps);
   }
 
-  /** A text file's content, or else a note. `isOlder` decodes it as older libraries did. */
+  /**
+   * Returns the content of a text file, and a placeholder for any other file. `usesOlderFormat` decodes as older
+   * libraries did.
+   */
   asText(isOlder: boolean, bytesMax = Infinity): string {
     const shown = this.#isInLastMessage ? this.#content : this.#content.slice(0, EARLIER_TEXT_BYTES_MAX);
     if (this.#isImageOrPdf || shown.length > bytesMax) return this.note;
@@ -130,7 +144,7 @@ export class File {
     return `File ${this.name && `${this.name} `}(${this.mediaType})`;
   }
 
-  /** With a reference a tool can read the file. */
+  /** The file's location for the placeholder, with which a tool can read the file. */
   get #place(): string {
     const address = this.reference || this.link;
     return address && [...address].length <= URL_CHARS_MAX ? ` at ${address}` : "";
@@ -144,18 +158,19 @@ export class File {
   }
 }
 
-/** The content of a `data:` URL. */
+/** Returns the content of a `data:` URL. */
 export function inlineBytes(url: string): Uint8Array<ArrayBuffer> {
   const comma = url.indexOf(",");
   const body = percentDecoded(url.slice(comma + 1));
   const content = /base64$/i.test(url.slice(0, comma)) ? fromBase64(body) : body;
-  if (comma < 0 || (content === "" && /[^\s=]/.test(body)))
+  if (comma < 0 || (content === "" && /[^\s=]/.test(body))) {
     // A replay builds this text again, so rewording it could make a parked task diverge.
     throw new InvalidRequest("the file's data: URL is malformed", "invalid_payload");
+  }
   return bytesOf(content);
 }
 
-/** A tool's output with text in place of its files. A model cannot read base64, and pays for each character. */
+/** Replaces the files in a tool's output with text. A model cannot read base64, and every character costs tokens. */
 export function withoutFiles(output: unknown, isOlder: boolean): unknown {
   if (Array.isArray(output)) return output.map((item) => withoutFiles(item, isOlder));
   if (typeof output === "string") {
@@ -163,6 +178,7 @@ export function withoutFiles(output: unknown, isOlder: boolean): unknown {
     return (prefix && encodedAsText(output.slice(prefix.length), mediaType, isOlder)) ?? output;
   }
   if (!isFields(output)) return output;
+
   const declared = TYPE_FIELDS.map((name) => output[name]).find((value) => typeof value === "string");
   const cleaned = Object.entries(output).map(([name, value]) => {
     const text = CONTENT_FIELDS.includes(name) ? encodedAsText(value, declared, isOlder) : undefined;
@@ -191,14 +207,19 @@ function typeOf(content: string, declared: string): string {
 const bytesOf = (content: string): Uint8Array<ArrayBuffer> =>
   new Uint8Array(content.length).map((_, place) => content.charCodeAt(place));
 
-/** Gives one character for each byte. `decodeURIComponent` throws at bytes that are not UTF-8. */
+/**
+ * Decodes percent escapes into one character per byte. `decodeURIComponent` would throw for bytes that are not UTF-8.
+ */
 function percentDecoded(body: string): string {
   return body.replace(/%([0-9A-Fa-f]{2})|[^\x00-\x7f]/gu, (character, hex?: string) =>
     String.fromCharCode(...(hex ? [Number.parseInt(hex, 16)] : new TextEncoder().encode(character))),
   );
 }
 
-/** Takes line breaks, the alphabet for URLs and missing padding. Anything else that is no base64 gives nothing. */
+/**
+ * Decodes base64, allowing line breaks, the URL-safe alphabet and missing padding. Returns an empty string for invalid
+ * input.
+ */
 function fromBase64(encoded: string): string {
   try {
     return atob(encoded.replaceAll("=", "").replaceAll("-", "+").replaceAll("_", "/"));

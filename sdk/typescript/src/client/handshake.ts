@@ -1,4 +1,4 @@
-// Why Muster has refused a WebSocket.
+// Describes the HTTP response with which Muster rejected a WebSocket handshake.
 
 import type { IncomingMessage } from "node:http";
 import { json as readJson } from "node:stream/consumers";

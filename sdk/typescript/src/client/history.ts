@@ -1,4 +1,4 @@
-// A conversation as messages, and as the message lists of model providers.
+// Converts a conversation's turns into messages, and those into the message lists of model providers.
 
 import { type Exchange, exchangesOf, type HistoryMessage, olderMessages } from "./exchanges.js";
 import type { File } from "./files.js";
@@ -21,7 +21,7 @@ export class History extends Array<HistoryMessage> {
   anthropic(): Json[] {
     const exchanges = exchangesOf(this, (file) => file.suitsAnthropic());
     const last = exchanges.at(-1);
-    // The model would continue this text, and the API refuses white space at its end.
+    // The model would continue this text, and the API rejects trailing whitespace in it.
     if (last?.role === "assistant" && !last.hasCalls) last.trimEnd();
     return exchanges.filter(({ role }) => role === "user" || role === "assistant").flatMap(anthropic);
   }
@@ -38,7 +38,8 @@ export function historyOf(turns: Turn[], hasOlderLists = false): History {
   const suspects = suspectsAmong(turns);
   for (const turn of turns) {
     const messages = (turn.context ?? []).map((message) => ({ role: message.role, parts: partsInContext(message) }));
-    // If a request to the OpenAI door ends with no user's message, the turn's message repeats the context's end.
+    // If a request to the OpenAI endpoint does not end with a user message, the turn's message repeats the end of the
+    // context.
     const isRepeat = messages.length > 0 && fieldsAt(turn.message, "extra", "openai").in_context === true;
     if (!isRepeat) messages.push({ role: "user", parts: turn.message?.parts ?? [] });
     for (const { role, parts } of [...messages, { role: "assistant", parts: turn.parts }]) {
@@ -46,11 +47,15 @@ export function historyOf(turns: Turn[], hasOlderLists = false): History {
       history.push({ role, text: textOf(parts), parts, ...(suspects.has(turn) && { suspect: true }) });
     }
   }
+
   if (hasOlderLists) for (const message of history) olderMessages.add(message);
   return history;
 }
 
-/** The turns that may have what a model refuses: each failed one, and those before it back to a completed one. */
+/**
+ * Returns the turns that may contain something that a model rejects. These are the failed turns, and the turns before
+ * each of them back to the last completed one.
+ */
 function suspectsAmong(turns: Turn[]): Set<Turn> {
   const suspects = new Set<Turn>();
   let hasFailed = false;
@@ -61,7 +66,9 @@ function suspectsAmong(turns: Turn[]): Set<Turn> {
   return suspects;
 }
 
-/** The OpenAI door keeps reasoning beside a message's parts. Here it becomes a part, as in a relayed answer. */
+/**
+ * The OpenAI endpoint stores reasoning outside a message's parts. This converts it to a part, as in a relayed answer.
+ */
 function partsInContext(message: { role: string; parts: Part[] }): Part[] {
   const delta = fieldsAt(message, "extra", "openai");
   if (message.role !== "assistant" || !isReasoning(delta)) return message.parts;
@@ -82,12 +89,14 @@ function openai(exchange: Exchange): Fields[] {
     function: { name, arguments: asText(input) },
     ...openaiSignature(part),
   }));
+
   const results = exchange.calls.map(({ id, result }) => ({ role: "tool", tool_call_id: id, content: result }));
   const said = {
     ...message(exchange, [], exchange.files.map(openaiFile)),
     ...(exchange.hasCalls && { tool_calls: calls }),
     ...exchange.reasoning.openai(exchange.hasCalls),
   };
+
   return [said, ...results];
 }
 
@@ -104,6 +113,7 @@ function anthropic(exchange: Exchange): Fields[] {
     content: result,
     is_error: isError,
   }));
+
   return [
     message(exchange, exchange.reasoning.anthropic(), [...exchange.files.map(anthropicFile), ...calls]),
     ...resultMessage("user", results),
@@ -122,6 +132,7 @@ function aiSdk(exchange: Exchange, withNames: boolean): Fields[] {
     mediaType,
     ...(withNames && name && { filename: name }),
   }));
+
   const calls = exchange.calls.map(({ id, name, input, part }) => ({
     type: "tool-call",
     toolCallId: id,
@@ -129,12 +140,14 @@ function aiSdk(exchange: Exchange, withNames: boolean): Fields[] {
     input,
     ...providerOptions(part),
   }));
+
   const results = exchange.calls.map(({ id, name, result, isError }) => ({
     type: "tool-result",
     toolCallId: id,
     toolName: name,
     output: { type: isError ? "error-text" : "text", value: result },
   }));
+
   const said = message(exchange, exchange.reasoning.parts, [...files, ...calls]);
   return [exchange.role === "developer" ? { ...said, role: "system" } : said, ...resultMessage("tool", results)];
 }

@@ -116,8 +116,9 @@ export class Client {
     { conversation, user, ...given }: SubmitOptions = {},
   ): Promise<TaskHandle> {
     const { target, type, options } = addressed(callee, given);
-    if (conversation !== undefined)
+    if (conversation !== undefined) {
       return this.conversation(conversation, { user }).addTurn(input, type ?? target, options);
+    }
     const request = taskRequest(target, input, { external_client: user, ...options }, Boolean(type));
     const task = await this.#api.request<TaskView>("POST", "/api/v1/tasks", await withProviderId(this.#api, request));
     return TaskHandle.submitted(this.#api, task, options, type);
@@ -379,11 +380,13 @@ export class Client {
    * token.
    */
   async userToken(user: string, { targets, claims, tags, expiresInMs = 3_600_000 }: TokenOptions): Promise<string> {
-    if (!Array.isArray(targets))
+    if (!Array.isArray(targets)) {
       throw new TypeError(
         "`targets` must list the capabilities or agents that the end user may call: name the targets, as in " +
           'userToken("u42", { targets: ["support"] })',
       );
+    }
+
     const expiresInSec = Math.ceil(expiresInMs / 1_000);
     const body = explicitOptions({ peerId: user, targets, metadata: claims, tags, expiresInSec });
     try {

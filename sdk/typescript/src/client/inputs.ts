@@ -1,4 +1,5 @@
-// Where a typed input is among what a worker gets. The three libraries have the same rules.
+// Wraps a typed task's input for sending, and finds it again in the input that a worker receives. All three libraries
+// use the same rules.
 
 import { InvalidRequest } from "./errors.js";
 import type { Checked } from "./schema.js";
@@ -15,7 +16,7 @@ const isMessage = (input: unknown): input is { text?: unknown; message: { parts:
 const isText = (input: unknown): input is { text: string } =>
   isFields(input) && typeof input.text === "string" && hasOnly(input, ["text", "options"]);
 
-/** Nothing unless the text is an object or an array. */
+/** Parses the text if it is a JSON object or array, and returns `undefined` otherwise. */
 function jsonIn(text: string): object | undefined {
   try {
     const value: unknown = JSON.parse(text.replace(/^\ufeff+/, ""));
@@ -29,18 +30,24 @@ export const asMessage = (input: unknown): Fields => ({
   parts: [{ type: "data", name: "input", data: input ?? null }],
 });
 
-/** The worker will not see the fields that are undefined. */
+/** Returns the input as the worker will see it, without undefined fields. */
 const asSent = (input: unknown): unknown =>
   isFields(input) ? Object.fromEntries(Object.entries(input).filter(([, it]) => it !== undefined)) : input;
 
-/** The input itself, or a message with it if it would be misread or would get the options among its fields. */
+/**
+ * Returns the input unchanged, or wrapped in a message if the worker would misread it or `options` would be mixed into
+ * its fields.
+ */
 export function asTaskInput(input: unknown, hasOptions: boolean): unknown {
   const sent = asSent(input);
   const isAmbiguous = isMessage(sent) || (isText(sent) && jsonIn(sent.text) !== undefined);
   return isAmbiguous || hasOptions ? { message: asMessage(input) } : input;
 }
 
-/** A form that is read alike in a plain task and in a schedule's turn, where only a text keeps its options. */
+/**
+ * Returns the input in a form that is read the same way in a plain task and in a scheduled conversation turn. In a
+ * turn, only a text input can have options.
+ */
 export function asScheduledInput(input: unknown, isTyped: boolean, hasOptions: boolean): unknown {
   const sent = asSent(input);
   const isDocument = typeof input === "object" && input !== null;
@@ -51,21 +58,28 @@ export function asScheduledInput(input: unknown, isTyped: boolean, hasOptions: b
       "string, or set `conversation: null` instead";
     throw new InvalidRequest(message, "invalid_payload");
   }
+
   return input;
 }
 
-/** A turn has its input in its first `data` part, and a person may have typed it as text. */
+/**
+ * Finds and validates the typed input. A conversation turn has it in its first `data` part, or as text that a person
+ * has typed.
+ */
 export async function findInput(given: unknown, read: (value: unknown) => Promise<Checked>): Promise<Checked> {
   const parts = isMessage(given) ? given.message.parts : undefined;
   const part = parts?.filter(isFields).find(({ type }) => type === "data");
   if (part) return read(part.data ?? null);
   if (!isMessage(given) && !isText(given)) return read(given);
+
   const text = typeof given.text === "string" ? given.text : "";
   const asField = parts ? { text } : given;
   const typed = jsonIn(text);
+
   const first = await read(typed ?? asField);
   if (!first.misfit) return first;
   if (typed && first.misfit.field === "text" && !("text" in typed)) return read(asField);
+
   const bare = await read(text);
   return bare.misfit ? first : bare;
 }

@@ -1,4 +1,5 @@
-// A file's media type by its name. The three libraries have this table, so that no machine's own decides.
+// Guesses a file's media type from its name. All three libraries have this table, so that the result does not depend on
+// the machine.
 
 import { UNKNOWN_TYPE } from "./file-values.js";
 

@@ -3,7 +3,7 @@
 import type { Api } from "./api.js";
 import { agentId, type AgentTarget } from "./targets.js";
 
-/** Returns the message's id. The server stores one message for each key. */
+/** Returns the message's id. The server stores only one message for each idempotency key. */
 export async function sendMessage(
   api: Api,
   agent: AgentTarget,

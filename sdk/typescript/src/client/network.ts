@@ -1,4 +1,5 @@
-// What `#network` is in Node and Bun, whose `fetch` either ignores the proxy variables or uses them even for loopback.
+// HTTP and WebSocket connections with proxy support. The import `#network` resolves to this file in Node and Bun, whose
+// `fetch` either ignores the proxy variables or uses them even for loopback.
 
 import http from "node:http";
 import https from "node:https";
@@ -13,19 +14,22 @@ export { disk } from "./disk.js";
 const TUNNEL_WITHIN_MS = 5_000;
 const UPLOAD_SILENCE_MAX_MS = 40_000;
 const SLICE_BYTES = 256 * 1024;
-/** An idle connection is dropped before a server would close it. */
+/** An idle connection is dropped after this timeout, before a server would close it. */
 const REUSING = { keepAlive: true, timeout: 4_000 };
 
 const moduleFor = (url: URL): typeof http | typeof https => (isTls(url) ? https : http);
-/** TLS takes no address as a server's name. */
+/** TLS does not allow an IP address as the server name. */
 const serverNameOf = (url: URL): string => (isIP(hostOf(url)) ? "" : hostOf(url));
 
-/** Deno uses the variables itself, and has only a part of `node:http`. */
+/** Deno applies the proxy variables itself, and implements only part of `node:http`. */
 const variables = (): NodeJS.ProcessEnv => (process.versions.deno ? {} : process.env);
 
 const proxyFor = (url: string): Proxy | undefined => findProxy(new URL(url), variables());
 
-/** Without a name, Node would check the proxy's certificate against the `Host` of the request. */
+/**
+ * Sends a request to the proxy. Without `servername`, Node would check the proxy's certificate against the request's
+ * `Host`.
+ */
 function toProxy(
   { origin, headers }: Proxy,
   options: http.RequestOptions & Pick<Sending, "headers">,
@@ -40,6 +44,7 @@ function tunnel(proxy: Proxy, target: URL): Promise<Duplex> {
   const agent = new (moduleFor(new URL(proxy.origin)).Agent)();
   const request = toProxy(proxy, { method: "CONNECT", path, headers: { host: path }, agent });
   const timer = setTimeout(() => request.destroy(new Error("the proxy did not respond")), TUNNEL_WITHIN_MS);
+
   return new Promise<Duplex>((resolve, reject) => {
     request.on("error", reject).end();
     request.on("connect", ({ statusCode = 0 }, socket) => {
@@ -59,13 +64,13 @@ function tunnelling(proxy: Proxy, target: URL, options: http.AgentOptions = {}):
   return Object.assign(new (moduleFor(target).Agent)(options), { createConnection });
 }
 
-/** The options with which `ws` goes the way of the requests. */
+/** Returns the options that make `ws` use the same proxy as HTTP requests. */
 export function socketOptions(url: string): { agent?: http.Agent } {
   const proxy = proxyFor(url);
   return proxy ? { agent: tunnelling(proxy, new URL(url)) } : {};
 }
 
-/** Loads `ws` only now, because most clients open no socket. */
+/** Imports `ws` lazily, because most clients never open a socket. */
 export async function socketOpener(): Promise<SocketOpener> {
   const { default: WebSocket } = await import("ws");
   return (url, key) => new WebSocket(url, { ...socketOptions(url), headers: { authorization: `Bearer ${key}` } });
@@ -76,15 +81,16 @@ function sendBlob(request: http.ClientRequest, blob: Blob): void {
   request.setTimeout(UPLOAD_SILENCE_MAX_MS, () => request.destroy(new Error("timed out")));
   const source = Readable.from(slicesOf(blob), { objectMode: false });
   request.on("close", () => source.destroy());
-  // After a refusal the rest is not wanted.
+  // If the server responds early with an error, stop sending the rest.
   request.on("response", (response) => response.on("end", () => request.writableEnded || request.destroy()));
   source.on("error", (error) => request.destroy(error)).pipe(request);
 }
 
-/** Not `stream()`, which in Node 20 reads a file faster than it is sent. */
+/** Reads a blob in slices. In Node 20, `stream()` would read a file faster than it is sent, and buffer it in memory. */
 async function* slicesOf(blob: Blob): AsyncGenerator<Uint8Array> {
-  for (let start = 0; start < blob.size; start += SLICE_BYTES)
+  for (let start = 0; start < blob.size; start += SLICE_BYTES) {
     yield new Uint8Array(await blob.slice(start, start + SLICE_BYTES).arrayBuffer());
+  }
 }
 
 function responseTo(request: http.ClientRequest, body: Sending["body"]): Promise<Response> {
@@ -101,14 +107,15 @@ function responseTo(request: http.ClientRequest, body: Sending["body"]): Promise
 export const routeTo = (address: string): Route | undefined =>
   namesAnyProxy(variables()) ? ownRouteTo(address) : undefined;
 
-/** Node's `fetch` keeps a copy of all that it sends, in case of a redirect. */
+/** Uploads avoid Node's `fetch`, because it keeps a copy of the whole body in case of a redirect. */
 export const uploadRouteTo = (address: string): Route | undefined =>
   process.versions.deno ? undefined : ownRouteTo(address);
 
 function ownRouteTo(address: string): Route {
   const target = new URL(address);
   const proxy = proxyFor(address);
-  // Many proxies open tunnels only to port 443, so a plain request goes to the proxy as it is.
+
+  // Many proxies allow tunnels only to port 443, so a plain HTTP request is sent to the proxy directly.
   if (proxy && !isTls(target)) {
     const agent = new (moduleFor(new URL(proxy.origin)).Agent)(REUSING);
     const fetch: Route["fetch"] = (url, { body, headers, ...options }) =>
@@ -118,6 +125,7 @@ function ownRouteTo(address: string): Route {
       );
     return { proxy: new URL(proxy.origin).host, fetch };
   }
+
   const agent = proxy ? tunnelling(proxy, target, REUSING) : new (moduleFor(target).Agent)(REUSING);
   return {
     proxy: proxy && new URL(proxy.origin).host,

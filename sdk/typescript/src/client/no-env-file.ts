@@ -1,3 +1,3 @@
-// What `#env-file` is in browsers and edge runtimes, which have no files.
+// The import `#env-file` resolves to this file in browsers and edge runtimes, which have no file system.
 
 export const readEnvFile = (): string => "";

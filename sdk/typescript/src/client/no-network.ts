@@ -1,4 +1,4 @@
-// What `#network` is in browsers and edge runtimes, whose own `fetch` knows the proxy.
+// The import `#network` resolves to this file in browsers and edge runtimes, whose own `fetch` handles proxies.
 
 import type { Disk, Route, Socket, SocketOpener } from "./route.js";
 

@@ -1,4 +1,4 @@
-// The options of a task and of a turn, by the names that the API has for them.
+// The options of a task and of a conversation turn, named as in the REST API.
 
 import type { Attachment } from "./file-values.js";
 
@@ -146,7 +146,7 @@ export interface TurnOptions extends CommonOptions {
   previous_task_id?: Maybe<string>;
 }
 
-// The compiler holds these records to the interfaces.
+// These objects list the option names at run time. The compiler checks that they match the interfaces.
 const COMMON: Record<keyof CommonOptions, true> = {
   agents: true,
   audience: true,
@@ -188,12 +188,12 @@ const OF_TURN: Record<keyof TurnOptions, true> = {
 
 export const TASK_OPTIONS = [...Object.keys(OF_TASK), "stream"];
 export const TURN_OPTIONS = Object.keys(OF_TURN);
-/** The library's own options that stand beside those, and may be what was meant. */
+/** The library's own options. They are suggested too when an option is misspelt. */
 export const OWN_OPTIONS = ["answers", "conversation", "id", "limit", "target", "user"];
 
 const warned = new Set<string>();
 
-/** Levenshtein's. */
+/** Returns the Levenshtein distance. */
 function distance(from: string, to: string): number {
   let row = Array.from({ length: to.length + 1 }, (_, at) => at);
   for (const [line, letter] of [...from].entries()) {
@@ -204,15 +204,17 @@ function distance(from: string, to: string): number {
       row.push(Math.min(replacing, Number(above[at + 1]) + 1, Number(row[at]) + 1));
     }
   }
+
   return Number(row.at(-1));
 }
 
-/** Once for each name. An unknown option is no error, since a newer server may know it. */
+/** Warns once about each unknown option. An unknown option is not an error, because a newer server may support it. */
 export function warnOfUnknown(subject: string, options: object, known: string[], related: string[] = []): void {
   for (const [name, value] of Object.entries(options)) {
     const warning = `"${name}" is not an option of ${subject}.`;
     if (value === undefined || known.includes(name) || warned.has(warning)) continue;
     warned.add(warning);
+
     const [nearest] = [...known, ...related]
       .map((other) => ({ other, edits: distance(name.toLowerCase(), other.toLowerCase()) }))
       .filter(({ other, edits }) => other !== name && edits <= name.length / 2)

@@ -1,4 +1,4 @@
-// The parts of a task's output, which their `type` tells apart.
+// The types of the parts that make up a task's output. The `type` field distinguishes them.
 
 import type { Fields, Json, Question } from "./values.js";
 

@@ -1,4 +1,4 @@
-// Follows the presence on `agents:discovery`, and reconnects when its socket is lost.
+// Watches agents come online and go offline on the channel `agents:discovery`, and reconnects if the socket is lost.
 
 import { socketOpener } from "#network";
 import { type Api, backOff } from "./api.js";
@@ -11,7 +11,7 @@ const TOPIC = "agents:discovery";
 const HEARTBEAT_MS = 10_000;
 const SILENT_HEARTBEATS_MAX = 2;
 const FIRST_CONNECTS_MAX = 6;
-/** A reader that is this far behind is disconnected, and later gets the difference to the state at that time. */
+/** A reader that is this far behind is disconnected. After reconnecting, it gets only the net changes. */
 const UNREAD_FRAMES_MAX = 10_000;
 
 /** The options of `watchAgents`. */
@@ -27,8 +27,11 @@ async function* eventsOf(api: Api, { capability, signal }: WatchOptions): AsyncG
   const open = await socketOpener();
   const socket = open(`${api.url.replace("http", "ws")}/socket/websocket?vsn=2.0.0`, api.key.latest);
   const unread: string[] = [];
-  let [isOpen, hasEnded, silentHeartbeats] = [false, false, 0];
+  let isOpen = false;
+  let hasEnded = false;
+  let silentHeartbeats = 0;
   let wake = (): void => {};
+
   const end = (): void => {
     if (hasEnded) return;
     hasEnded = true;
@@ -37,22 +40,31 @@ async function* eventsOf(api: Api, { capability, signal }: WatchOptions): AsyncG
     socket.close();
     wake();
   };
+
   const heartbeats = setInterval(() => {
-    if ((silentHeartbeats += 1) > SILENT_HEARTBEATS_MAX) end();
+    silentHeartbeats += 1;
+    if (silentHeartbeats > SILENT_HEARTBEATS_MAX) end();
     else if (isOpen) socket.send(JSON.stringify([null, "2", "phoenix", "heartbeat", {}]));
   }, HEARTBEAT_MS);
+
   socket.addEventListener("open", () => {
     isOpen = true;
     socket.send(JSON.stringify(["1", "1", TOPIC, "phx_join", capability ? { presence: { capability } } : {}]));
   });
+
   socket.addEventListener("message", ({ data }) => {
     silentHeartbeats = 0;
-    if (!hasEnded && unread.push(String(data)) >= UNREAD_FRAMES_MAX) end();
+    if (!hasEnded) {
+      unread.push(String(data));
+      if (unread.length >= UNREAD_FRAMES_MAX) end();
+    }
     wake();
   });
+
   socket.addEventListener("error", end);
   socket.addEventListener("close", end);
   signal?.addEventListener("abort", end);
+
   try {
     for (signal?.throwIfAborted(); !hasEnded || unread.length > 0; signal?.throwIfAborted()) {
       if (unread.length === 0) await new Promise<void>((resolve) => (wake = resolve));
@@ -72,14 +84,18 @@ async function* eventsOf(api: Api, { capability, signal }: WatchOptions): AsyncG
 
 export async function* watchAgents(api: Api, options: WatchOptions): AsyncGenerator<AgentChange, void> {
   const roster = new Roster();
-  for (let [failures, hasJoined] = [0, false]; ; failures += 1) {
+  let hasJoined = false;
+  for (let failures = 0; ; failures += 1) {
     options.signal?.throwIfAborted();
-    // A browser does not tell why a socket was refused. This request does, and it also renews the key.
+    // A browser does not reveal why a WebSocket was rejected. This request gets a proper error, and also renews the
+    // key.
     await api.request("GET", "/api/v1/capabilities?limit=1");
+
     let error = api.unreachable("the WebSocket was closed");
     for await (const [event, payload] of eventsOf(api, options)) {
       if (event === "presence_state") {
-        [failures, hasJoined] = [0, true];
+        failures = 0;
+        hasJoined = true;
         yield* roster.replace(payload as Presences);
       } else if (event === "presence_diff") {
         yield* roster.apply(payload);
@@ -90,6 +106,7 @@ export async function* watchAgents(api: Api, options: WatchOptions): AsyncGenera
         break;
       }
     }
+
     if (!(error instanceof Unavailable) || (!hasJoined && failures >= FIRST_CONNECTS_MAX)) throw error;
     await backOff(failures, error);
   }

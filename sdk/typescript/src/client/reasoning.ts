@@ -1,16 +1,17 @@
-// The signed reasoning of one reply. Providers check it, so it goes back as it came.
+// Collects the signed reasoning of one model reply. Providers verify the signature, so the reasoning must be sent back
+// unchanged.
 
 import { type Fields, isFields, type Part } from "./values.js";
 
-/** Where servers of OpenAI's protocol put reasoning: as text, and as lists of signed blocks. */
+/** The fields in which OpenAI-compatible servers put reasoning, as text and as lists of signed blocks. */
 const TEXT_FIELDS = ["reasoning", "reasoning_content"];
 const BLOCK_FIELDS = ["reasoning_details", "thinking_blocks"];
 const CALL_FIELDS = ["extra_content", "provider_specific_fields"];
 
 export class Reasoning {
-  /** In the AI SDK's form. */
+  /** The reasoning in the AI SDK's format. */
   parts: Fields[] = [];
-  /** Pieces of a message in OpenAI's form. */
+  /** The reasoning as streamed fragments of a message in OpenAI's format. */
   deltas: Fields[] = [];
 
   add(part: Part): void {
@@ -21,7 +22,9 @@ export class Reasoning {
     if (TEXT_FIELDS.includes(name)) this.deltas.push({ [name]: text });
   }
 
-  /** Some models need unsigned reasoning back beside their calls, and others refuse it elsewhere. */
+  /**
+   * Unsigned reasoning is included only with tool calls. Some models require it there, and others reject it elsewhere.
+   */
   openai(hasCalls: boolean): Fields {
     const joined = (name: string) => this.deltas.map((delta) => stringIn(delta, name)).join("");
     const texts = (hasCalls ? TEXT_FIELDS : []).map((name) => [name, joined(name)] as const);
@@ -40,11 +43,12 @@ export class Reasoning {
     return [...blocks, ...this.#blocks("thinking_blocks")];
   }
 
-  /** Joins the pieces in which a stream has sent each block. The signature comes with the last. */
+  /** Merges the streamed fragments of each block. The signature comes with the last fragment. */
   #blocks(name: string): Fields[] {
     const blocks: Fields[] = [];
     const text = name === "thinking_blocks" ? "thinking" : "text";
     const pieces = this.deltas.flatMap((delta) => (Array.isArray(delta[name]) ? delta[name].filter(isFields) : []));
+
     for (const piece of pieces) {
       const last = blocks.at(-1) ?? {};
       const isSame = last.type === piece.type && (last.index ?? null) === (piece.index ?? null);
@@ -57,7 +61,8 @@ export class Reasoning {
         blocks.push(piece);
       }
     }
-    // A stop may have come before the signature.
+
+    // Unsigned blocks are dropped. The reply may have been stopped before the signature arrived.
     return blocks.filter((block) => block.type !== "thinking" || stringIn(block, "signature"));
   }
 }
@@ -66,8 +71,8 @@ export const isReasoning = (delta: Fields): boolean =>
   [...TEXT_FIELDS, ...BLOCK_FIELDS].some((name) => (delta[name] ?? null) !== null);
 
 /**
- * What providers have attached to a part, by provider.
- * An `itemId` is left out: OpenAI refuses one without the items that stood around it.
+ * Returns the metadata that providers have attached to a part, by provider. `itemId` is omitted, because OpenAI rejects
+ * it without the items that surrounded it.
  */
 export function providerOptions(part: Part): { providerOptions: Fields } | undefined {
   const given = {
@@ -84,7 +89,7 @@ export function providerOptions(part: Part): { providerOptions: Fields } | undef
 export const openaiSignature = (call: Part): Fields =>
   Object.fromEntries(Object.entries(fieldsAt(call, "extra", "openai")).filter(([name]) => CALL_FIELDS.includes(name)));
 
-/** Empty if there is no object, since `extra` and `event` may hold any JSON. */
+/** Returns the object at a path, or an empty object if there is none. `extra` and `event` may contain any JSON. */
 export function fieldsAt(value: unknown, ...path: string[]): Fields {
   const found = path.reduce((outer, name) => (isFields(outer) ? outer[name] : undefined), value);
   return isFields(found) ? found : {};

@@ -1,4 +1,5 @@
-// Turns presence frames, which list connections, into the arrivals and departures of agents. It does no I/O.
+// Converts presence frames, which list connections, into events for agents coming online and going offline. It does no
+// I/O.
 
 import type { AgentSummary } from "./discovery.js";
 
@@ -18,7 +19,7 @@ export type Presences = Record<string, { metas: Meta[] }>;
 export class Roster {
   readonly #connections = new Map<string, Meta[]>();
 
-  /** Takes the whole state, as after a reconnect, and returns only what differs from the known one. */
+  /** Replaces the complete state, as after a reconnect, and returns only the changes. */
   replace(state: Presences): AgentChange[] {
     const ids = new Set([...this.#connections.keys(), ...Object.keys(state)]);
     return [...ids].flatMap((id) => this.#set(id, state[id]?.metas ?? []));
@@ -34,9 +35,11 @@ export class Roster {
   }
 
   #set(id: string, metas: Meta[]): AgentChange[] {
-    const [before, after] = [this.#connections.get(id)?.at(-1), metas.at(-1)];
+    const before = this.#connections.get(id)?.at(-1);
+    const after = metas.at(-1);
     if (after) this.#connections.set(id, metas);
     else this.#connections.delete(id);
+
     const meta = after ?? before;
     if (!meta || (before && after)) return [];
     const { did, name, capabilities, base_price, reputation } = meta;

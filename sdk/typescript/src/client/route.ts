@@ -1,4 +1,5 @@
-// What only some runtimes have: their own way to Muster, as through a proxy, and a disk.
+// Interfaces for the features that differ between runtimes: a custom HTTP transport (for example through a proxy),
+// WebSockets and a file system.
 
 export interface Sending {
   method?: string;
@@ -8,7 +9,7 @@ export interface Sending {
 }
 
 export interface Route {
-  /** The proxy's host and port; none if Muster's host is exempt. */
+  /** The proxy's host and port, or `undefined` if Muster's host is exempt from the proxy. */
   proxy: string | undefined;
   fetch(url: string, sending: Sending): Promise<Response>;
 }
@@ -21,13 +22,13 @@ export interface Socket {
   close(): void;
 }
 
-/** The URL already has a query. */
+/** Opens a WebSocket. The URL must already have a query string. */
 export type SocketOpener = (url: string, key: string) => Socket;
 
 export interface Disk {
   open(path: string): Promise<Blob>;
-  /** Keeps the pieces in a temporary file while they are used. */
+  /** Writes the pieces to a temporary file, which exists while `use` runs. */
   spool<T>(pieces: AsyncIterable<Uint8Array | string>, use: (blob: Blob) => Promise<T>): Promise<T>;
-  /** The path gets the whole content or none. */
+  /** Writes a file atomically. */
   write(path: string, pieces: AsyncIterable<Uint8Array>): Promise<void>;
 }

@@ -1,4 +1,4 @@
-// An owner's limits on their tasks, by the names that the API has for them.
+// The types of rules, which limit an owner's tasks. The fields are named as in the REST API.
 
 import type { Amounts, Tags } from "./options.js";
 

@@ -106,12 +106,12 @@ export const queryOf = ({ user }: ScheduleOwner): string =>
 
 function whole(name: string, ms: number | undefined): number | undefined {
   if (ms === undefined) return undefined;
-  // JSON would make it null, which stands for the default.
+  // JSON would turn such a value into null, which means the default.
   if (!Number.isFinite(ms)) throw new TypeError(`${name} must be a number of milliseconds`);
   return Math.max(0, Math.round(ms));
 }
 
-/** An undefined `conversation` is that of a handler's task. */
+/** Builds a schedule's request. An undefined `conversation` means the conversation of the handler's task. */
 export function scheduleRequest(
   target: string | TaskType,
   given: unknown,
@@ -129,18 +129,23 @@ export function scheduleRequest(
     ...rest
   }: ScheduleTerms,
 ): Fields {
-  // Passed on to the task, a misspelt `timezone` would leave the schedule in UTC.
+  // A misspelt `timezone` would otherwise be passed on as a task option, and leave the schedule in UTC.
   const lettersOf = (name: string): string => name.replaceAll("_", "").toLowerCase();
   const meant = Object.keys(rest).flatMap((name) => OWN_OPTIONS.filter((own) => lettersOf(own) === lettersOf(name)));
   if (meant.length > 0) throw new TypeError(`a schedule option is misspelt: use "${meant.join('" and "')}"`);
   warnOfUnknown("a task", rest, TASK_OPTIONS, OWN_OPTIONS);
+
   const terms: TaskOptions = rest;
   const [name, type] = resolve(target);
   const isPlain = conversation === null;
   const input = isPlain ? given : asScheduledInput(given, Boolean(type), terms.options !== undefined);
   const task = taskRequest(name, input, terms, Boolean(type) && isPlain);
-  // `declare` checks the options as they were given, and recorded steps have their digest in that form.
-  for (const [option, value] of Object.entries(terms)) if (option in task && option !== "input") task[option] = value;
+
+  // Restore the options' original values. `declare` checks those, and recorded steps have hashed them in that form.
+  for (const [option, value] of Object.entries(terms)) {
+    if (option in task && option !== "input") task[option] = value;
+  }
+
   return {
     cron,
     every_ms: whole("every_ms", every_ms),
@@ -153,7 +158,7 @@ export function scheduleRequest(
     late_ms: whole("late_ms", late_ms),
     spread_ms: whole("spread_ms", spread_ms),
     conversation,
-    // A run has no random key, and is no part of the trace that has declared it.
+    // A scheduled run gets no random idempotency key, and does not belong to the trace that declared the schedule.
     task: { ...task, key: terms.key, metadata: terms.metadata },
   };
 }

@@ -21,7 +21,7 @@ interface Issue {
 }
 
 export interface Misfit {
-  /** As in `items[0].count`. */
+  /** The path of the invalid field, such as `items[0].count`. */
   field: string;
   reason: string;
 }
@@ -41,13 +41,13 @@ export async function check(schema: Schema, given: unknown): Promise<Checked> {
   return { misfit: { field: fieldOf(first), reason: first.message } };
 }
 
-/** The JSON Schema of what it takes, if its library follows Standard JSON Schema. */
+/** Returns the JSON Schema of a schema's input, if its library implements Standard JSON Schema. */
 export function jsonSchemaOf(schema: Schema): object | undefined {
   const { vendor, jsonSchema } = schema["~standard"] as {
     vendor?: string;
     jsonSchema?: { input(options: Fields): object };
   };
-  // Zod would refuse the whole schema for one field such as `z.coerce.date()`.
+  // By default, Zod fails for the whole schema if one field cannot be represented, such as `z.coerce.date()`.
   const libraryOptions = vendor === "zod" ? { unrepresentable: "any" } : undefined;
   return jsonSchema?.input({ target: "draft-2020-12", libraryOptions });
 }

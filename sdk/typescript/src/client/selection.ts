@@ -75,19 +75,22 @@ const FIELDS: Record<keyof TaskFilter, string> = {
   status: "status",
 };
 
-/** `names` has the API's name for each field. */
+/** Converts a filter to request fields. `names` maps each filter to its name in the API. */
 export function fieldsOf(filter: object, names: Record<string, string> = FIELDS): Record<string, string> {
   const entries = Object.entries(filter).map(([name, value]: [string, TaskFilter[keyof TaskFilter] | null]) => {
-    // Left out in silence, either would select more tasks than were meant.
-    if (!Object.hasOwn(names, name) || value === undefined || value === null)
+    // Silently ignoring an unknown or empty filter would select more tasks than intended.
+    if (!Object.hasOwn(names, name) || value === undefined || value === null) {
       throw new TypeError(
         `${name}: ${JSON.stringify(value)} is not a valid task filter. Check the filter's name. The value must ` +
           "not be null or undefined",
       );
+    }
+
     const field = names[name];
     if (value instanceof Date) return [field, value.toISOString()];
     return [field, typeof value === "object" ? JSON.stringify(explicitEntries(value)) : `${value}`];
   });
+
   return Object.fromEntries(entries) as Record<string, string>;
 }
 
@@ -108,6 +111,7 @@ export async function bulk(api: Api, action: string, options: BulkOptions): Prom
   const request = { action, question, value, dry_run: dryRun, ...fieldsOf(filter) };
   let result: BulkResult | undefined;
   let cursor: string | null = null;
+
   do {
     const page: BulkResult & { cursor: string | null } = await api.request("POST", "/api/v1/tasks/bulk", {
       ...request,
@@ -118,6 +122,7 @@ export async function bulk(api: Api, action: string, options: BulkOptions): Prom
     onProgress?.(result);
     cursor = page.cursor;
   } while (cursor);
+
   return result;
 }
 
@@ -127,7 +132,9 @@ export interface NotifyOptions {
   key?: string | undefined;
 }
 
-/** Without a key of the caller's, a random one makes the library's own repeats safe. */
+/**
+ * Builds an event's request. If the caller gives no idempotency key, a random key makes the library's own retries safe.
+ */
 export const eventRequest = (name: string, body: unknown, { key }: NotifyOptions): Fields => ({
   name,
   body,
@@ -138,6 +145,7 @@ export async function notify(api: Api, tags: Tags, event: Fields): Promise<numbe
   const refused: BulkResult["refused"] = [];
   let count = 0;
   let cursor: string | null = null;
+
   do {
     const page: { tasks: number; refused: typeof refused; cursor: string | null } = await api.request(
       "POST",
@@ -148,6 +156,7 @@ export async function notify(api: Api, tags: Tags, event: Fields): Promise<numbe
     refused.push(...page.refused);
     cursor = page.cursor;
   } while (cursor);
+
   const [first] = refused;
   if (!first) return count;
   throw new Conflict(

@@ -10,7 +10,7 @@ const bare = (pasted: string): string => pasted.replaceAll(/^[\s"']+|[\s"']+$/g,
 
 function assigned([, name = "", ...forms]: string[]): [string, string] {
   const value = forms.join("").trim();
-  // A URL, a key or a port ends at a blank. A name does not, and "5 min" must not become five seconds.
+  // A URL, a key or a port ends at the first space. A name does not, and "5 min" must not be read as five seconds.
   return [name, /_(NAME|SECONDS)$/.test(name) ? value : value.replace(/[\s"'#].*/, "")];
 }
 
@@ -41,9 +41,9 @@ function asKey(given: unknown, otherwise: string): string {
   throw new Unauthorized(otherwise, "unauthenticated");
 }
 
-/** A key, or the function that gives one. */
+/** Holds a fixed key, or the function that returns the current key. */
 export class Key {
-  /** Follows the server's reason for refusing the key. */
+  /** Advice to append to the server's message if it rejects the key. */
   readonly advice: string = "";
   readonly #renew: KeyFunction | undefined;
   latest = "";

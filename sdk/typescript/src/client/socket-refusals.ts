@@ -1,4 +1,4 @@
-// Reads the error in a reply on a Phoenix socket.
+// Converts an error reply on a Phoenix socket into an exception.
 
 import { MusterError, Unavailable } from "./errors.js";
 
@@ -18,5 +18,6 @@ const RETRYABLE = [
 
 export function socketRefusal(response: { reason: string; message?: string }): MusterError {
   const { reason, message = reason } = response;
-  return new (RETRYABLE.includes(reason) ? Unavailable : MusterError)(message, reason, response);
+  const ErrorClass = RETRYABLE.includes(reason) ? Unavailable : MusterError;
+  return new ErrorClass(message, reason, response);
 }

@@ -1,4 +1,4 @@
-// The request that creates a task or a turn.
+// Builds the request that creates a task or a conversation turn.
 
 import { inputWith, messageWith } from "./file-values.js";
 import { asMessage, asTaskInput } from "./inputs.js";
@@ -37,6 +37,7 @@ export function turnRequest(
 ): Fields {
   warnOfUnknown("a turn", options, TURN_OPTIONS, OWN_OPTIONS);
   const [name, type] = resolve(target);
+
   let message = given;
   if (type) message = asMessage(given);
   else if (isFields(given) && Object.keys(given).join() === "text") message = given.text;
@@ -51,18 +52,22 @@ export function taskRequest(
   isTyped: boolean,
 ): Fields {
   warnOfUnknown("a task", fields, TASK_OPTIONS, OWN_OPTIONS);
+
   let input = given;
   if (isTyped && files?.length) input = { message: messageWith(asMessage(given), files) };
   else if (isTyped) input = asTaskInput(given, options !== undefined);
   else if (typeof given === "string") input = { text: given };
   if (!isTyped && files?.length) input = inputWith(input, files);
+
   if (options !== undefined) {
     input ??= {};
-    if (!isFields(input))
+    if (!isFields(input)) {
       throw new TypeError(
         "`options` cannot be added to an input of this type: pass a string or an object as the input",
       );
+    }
     input = { ...input, options };
   }
+
   return submission(target, { ...fields, input });
 }

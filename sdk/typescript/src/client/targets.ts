@@ -1,4 +1,4 @@
-// Reads the target of a task, a message or a negotiation.
+// Parses the target of a task, a message or a negotiation, which can be a capability, an agent or a deal.
 
 import { type Api, pathOf } from "./api.js";
 import { InvalidRequest, NotFound } from "./errors.js";
@@ -32,7 +32,7 @@ interface Addressed<Options> {
   /** A capability, an id or a DID. */
   target: string;
   type: TaskType | undefined;
-  /** The given options, with the defaults that the target brings. */
+  /** The caller's options, with defaults from the target. */
   options: Options;
   /** The target's name in the keys and digests of step records. */
   recordedAs: string;
@@ -52,11 +52,14 @@ export function addressed<Options extends TaskOptions>(given: Target | TaskType,
     const [target, type] = resolve(given as string | TaskType);
     return { target, type, options, recordedAs: target };
   }
-  if (agreementId && (options.agreement_id ?? agreementId).toLowerCase() !== agreementId.toLowerCase())
+
+  if (agreementId && (options.agreement_id ?? agreementId).toLowerCase() !== agreementId.toLowerCase()) {
     throw new InvalidRequest(
       "`agreement_id` differs from the id in the deal that you passed: omit `agreement_id`",
       "invalid_payload",
     );
+  }
+
   const capability = options.capability ?? fields.capability ?? undefined;
   const agreement_id = agreementId ?? options.agreement_id ?? undefined;
   const recordedAs = [agent, capability, agreement_id].filter(Boolean).join(" ");
@@ -69,11 +72,13 @@ export const agentName = (agent: AgentTarget): string => (isFields(agent) ? agen
 export async function agentId(api: Api, agent: AgentTarget): Promise<string> {
   const name = agentName(agent);
   if (isId(name)) return name;
-  if (!isDid(name))
+  if (!isDid(name)) {
     throw new InvalidRequest(
       `${name} is not an agent: pass an agent id, a DID or a result of discover()`,
       "invalid_payload",
     );
+  }
+
   try {
     return (await api.request<{ id: string }>("GET", pathOf("agents", name))).id;
   } catch (error) {

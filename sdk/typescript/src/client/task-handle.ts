@@ -1,4 +1,4 @@
-// A task and its stream, as its caller sees them.
+// The client's handle for a task and its output stream.
 
 import { type Api, pathOf } from "./api.js";
 import { NotFound, Restarted, TaskFailed } from "./errors.js";
@@ -58,7 +58,7 @@ export class TaskHandle<Output = Json> {
     { key }: TaskOptions,
     type?: TaskType,
   ): TaskHandle {
-    // Muster knows a random key only from an earlier try of this very submission.
+    // If the library generated the key, `existed` only means that this request was retried.
     return new TaskHandle(api, task.id, Boolean(key && task.existed), type);
   }
 
@@ -78,22 +78,26 @@ export class TaskHandle<Output = Json> {
     let storedSeq = 0;
     let yieldedSeq = 0;
     let firstTextSeq = Infinity;
-    // Stored parts are held back until all are read, since a restart among them may take some back.
+
+    // Parts that were stored before this read began are buffered until all have arrived, because a restart among them
+    // may retract some.
     let held: (Part & { seq: number })[] = [];
     for await (const data of this.#events(0, signal)) {
       switch (data.event) {
         case "stream.joined":
-          if (data.truncated)
+          if (data.truncated) {
             throw new NotFound(
               "the task's stream has expired: call result() to get the task's result instead",
               "stream_expired",
             );
+          }
           storedSeq = data.seq;
           break;
         case "stream.restart":
           if (data.restored) held = [];
           held = held.filter(({ seq, type }) => seq <= data.keep_seq || type === "wait" || type === "answer");
           if (firstTextSeq > data.keep_seq) firstTextSeq = Infinity;
+
           if (yieldedSeq <= data.keep_seq) break;
           yieldedSeq = data.keep_seq;
           yield { type: "restart", keep_seq: data.keep_seq, ...(data.restored && { restored: true }) };
@@ -111,8 +115,9 @@ export class TaskHandle<Output = Json> {
         case "stream.error":
           throw new TaskFailed(data.error);
         case "stream.done":
-          if (typeof data.result === "string" && firstTextSeq === Infinity)
+          if (typeof data.result === "string" && firstTextSeq === Infinity) {
             yield { type: "text", text: data.result, seq: yieldedSeq };
+          }
           return;
       }
     }

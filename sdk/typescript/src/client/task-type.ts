@@ -1,4 +1,4 @@
-// A capability with the schemas of its input and output, which a worker and its callers share.
+// A task type is a capability with the schemas of its input and output. A worker and its callers share it.
 
 import { TaskFailed } from "./errors.js";
 import { findInput } from "./inputs.js";
@@ -31,7 +31,7 @@ export interface TaskType<In extends Schema = AnySchema, Out extends Schema = An
 
 export const SCHEMA_OPTIONS = ["input", "output", "inputSchema"];
 
-/** An input or output does not fit its schema. `details` has the `field`. */
+/** An input or output does not match its schema. `details.field` names the invalid field. */
 export class TypeMismatch extends TaskFailed {}
 
 /**
@@ -42,21 +42,25 @@ export function taskType<In extends Schema = AnySchema, Out extends Schema = Any
   capability: string,
   schemas: TaskSchemas<In, Out>,
 ): TaskType<In, Out> {
-  if (typeof capability !== "string")
+  if (typeof capability !== "string") {
     throw new TypeError('the first argument must be the capability name, as in taskType("refund", { input: Order })');
+  }
+
   warnOfUnknown("a task type", schemas, SCHEMA_OPTIONS);
   const { input, output, inputSchema } = schemas;
   for (const [side, schema] of Object.entries({ input, output })) {
-    if (schema !== undefined && typeof schema?.["~standard"]?.validate !== "function")
+    if (schema !== undefined && typeof schema?.["~standard"]?.validate !== "function") {
       throw new TypeError(
         `the ${side} of "${capability}" cannot be validated: pass a Standard Schema, such as a Zod or Valibot ` +
           "schema",
       );
+    }
   }
+
   return { capability, input, output, inputSchema };
 }
 
-/** A target's name, and its type if it has one. */
+/** Returns a target's name, and its task type if it has one. */
 export const resolve = <Name extends string | undefined>(target: Name | TaskType): [Name | string, TaskType?] =>
   typeof target === "object" && target !== null ? [target.capability, target] : [target];
 
@@ -73,7 +77,7 @@ export function inputSchemaOf({ capability, input, inputSchema }: TaskType): obj
   }
 }
 
-/** JSON has null where a schema may want undefined. */
+/** Validates a JSON value. Null is also tried as undefined, because JSON cannot express the difference. */
 async function read(schema: Schema, value: unknown): Promise<Checked> {
   const checked = await check(schema, value ?? null);
   if (!checked.misfit || (value ?? null) !== null) return checked;
@@ -92,7 +96,10 @@ export async function decodeInput({ input }: TaskType, given: unknown): Promise<
   return valueOf("input", await findInput(given, (value) => (input ? read(input, value) : Promise.resolve({ value }))));
 }
 
-/** Takes the JSON, since that is what callers read. They parse it themselves, so a transform runs once for each. */
+/**
+ * Validates the JSON form of an output, which is what callers receive. The parsed value is discarded, because each
+ * caller applies the schema's transforms itself.
+ */
 export async function checkOutput({ output }: TaskType, json: unknown): Promise<void> {
   if (output) valueOf("output", await read(output, json));
 }
@@ -100,7 +107,8 @@ export async function checkOutput({ output }: TaskType, json: unknown): Promise<
 export async function decodeOutput({ output }: TaskType, json: unknown): Promise<unknown> {
   if (!output) return json;
   const checked = await read(output, json);
-  // A child that returns nothing has its text for a result, which a caller that expects nothing ignores.
+  // A child that returns nothing has its streamed text as its result. A caller whose schema expects no result ignores
+  // that text.
   const nothing = checked.misfit && typeof json === "string" ? await read(output, null) : checked;
   return valueOf("output", nothing.misfit ? checked : nothing);
 }

@@ -1,6 +1,7 @@
 // Carries an OpenTelemetry trace from caller to handler in the task's metadata.
 //
-// It uses the global under which all copies of @opentelemetry/api share their SDK, so bundlers see no optional import.
+// It uses the global object through which all copies of @opentelemetry/api share their SDK, so that bundlers see no
+// optional import.
 
 import { type Fields, isFields, type TaskView } from "./values.js";
 
@@ -44,6 +45,7 @@ export function inSpan(task: TaskView, ended: AbortSignal, handler: () => Promis
   if (!context || !trace || !propagation) return handler();
   const parent = propagation.extract(context.active(), isFields(task.metadata) ? task.metadata : {}, ACCESSOR);
   const options = { kind: KIND_CONSUMER, attributes: { "muster.task.id": task.id } };
+
   return trace
     .getTracer("muster-agents")
     .startActiveSpan(`process ${task.capability}`, options, parent, async (span) => {

@@ -1,4 +1,4 @@
-// Uploads and downloads, for a client or for a handler's task.
+// Uploads and downloads files, for a client or for a handler's task.
 
 import { disk } from "#network";
 import { type Api, pathOf } from "./api.js";
@@ -39,33 +39,42 @@ export interface FileUrlOptions {
 const isInline = (url: string): boolean => /^data:/i.test(url);
 
 function onDisk(): Disk {
-  if (!disk)
+  if (!disk) {
     throw new TypeError("file paths are not available in this runtime: upload a Blob, or download with read()");
+  }
   return disk;
 }
 
 export function nameOf(data: FileData, given: string | undefined): string {
   if (given) return given;
-  if (typeof data === "string")
+  if (typeof data === "string") {
     throw new TypeError(
       "the file needs a name: pass `name`. If your string is a path and not the file's content, pass { path }" +
         " instead",
     );
+  }
+
   const { name, path } = (data ?? {}) as { name?: unknown; path?: unknown };
   const own = typeof path === "string" ? path.split(/[\\/]/).at(-1) : name;
   return typeof own === "string" && own ? own : "file";
 }
 
-/** A Blob can be sent again, and has its size. So a stream is first stored, on disk where there is one. */
+/**
+ * Calls `use` with the data as a Blob, which has a known size and can be resent. A stream is buffered first, on disk if
+ * possible.
+ */
 async function withBlob<T>(data: FileData, use: (blob: Blob) => Promise<T>): Promise<T> {
   if (data instanceof Blob) return use(data);
-  if (typeof data === "string" || data instanceof ArrayBuffer || ArrayBuffer.isView(data))
+  if (typeof data === "string" || data instanceof ArrayBuffer || ArrayBuffer.isView(data)) {
     return use(new Blob([data as string]));
+  }
+
   if (typeof data === "object" && data !== null) {
     if (disk && Symbol.asyncIterator in data) return disk.spool(data, use);
     if ("getReader" in data) return use(await new Response(data).blob());
     if ("path" in data && typeof data.path === "string") return use(await onDisk().open(data.path));
   }
+
   throw new TypeError("file data must be a Blob, bytes, a string, a stream or { path }");
 }
 
@@ -81,12 +90,14 @@ export class Transfers {
   async upload(data: FileData, options: UploadOptions = {}): Promise<StoredFile> {
     const given = nameOf(data, options.name);
     const mediaType = options.mediaType || (data instanceof Blob && data.type) || mediaTypeOf(given);
-    if (/[^ -~]/.test(mediaType))
+    if (/[^ -~]/.test(mediaType)) {
       throw new InvalidRequest(
         `${JSON.stringify(mediaType)} is not a valid media type: use a value such as application/pdf`,
         "invalid_payload",
       );
-    // Half of a surrogate pair has no UTF-8.
+    }
+
+    // An unpaired surrogate cannot be encoded as UTF-8.
     const query = `name=${encodeURIComponent(given.replace(/\p{Surrogate}/gu, "\ufffd"))}`;
     const path = `/api/v1/files?${query}${this.#taskQuery("&")}`;
     const { id, url, name, media_type, size } = await withBlob(data, (blob) =>
@@ -99,7 +110,7 @@ export class Transfers {
     return this.#api.request("GET", this.#path(id, "/metadata"));
   }
 
-  /** Of a file whose metadata is known. */
+  /** Downloads a file whose metadata is already known. */
   async content({ id, size }: StoredFile): Promise<Uint8Array<ArrayBuffer>> {
     const whole = new Uint8Array(size);
     let length = 0;

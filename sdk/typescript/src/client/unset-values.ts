@@ -3,17 +3,20 @@
 
 import { type Fields, isFields } from "./values.js";
 
-/** The options whose value has tags or amounts by name. */
+/** The options whose value is an object of tags or amounts. */
 export const NAMED_VALUES = ["tags", "budget", "user_budget_max", "use"];
 
-/** Tags or amounts with `null` for `undefined`. A text or an array is left for the server to read or reject. */
+/**
+ * Replaces `undefined` with `null` in tags or amounts. A string or an array is passed on for the server to parse or
+ * reject.
+ */
 export function explicitEntries(given: unknown): unknown {
   if (!isFields(given) || typeof given.toJSON === "function") return given;
   const entries = given instanceof Map ? [...(given as Map<string, unknown>)] : Object.entries(given);
   return Object.fromEntries(entries.map(([name, value]) => [name, value ?? null]));
 }
 
-/** A whole option that is `undefined` still counts as not given. */
+/** Preserves undefined entries and NaN limits. An option that is itself `undefined` still counts as omitted. */
 export function explicitOptions(options: Fields): Fields {
   const explicit = (name: string, value: unknown): unknown => {
     if (NAMED_VALUES.includes(name)) return explicitEntries(value);

@@ -1,4 +1,4 @@
-// Sums of what tasks have used. Their amounts are decimal strings.
+// Queries the usage totals of tasks. The amounts are decimal strings.
 
 import type { Api } from "./api.js";
 import type { Tags } from "./options.js";

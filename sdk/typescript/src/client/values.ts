@@ -1,4 +1,4 @@
-// The API's documents.
+// The types of the API's JSON documents, and small helpers for JSON values.
 
 import type { Part } from "./parts.js";
 
@@ -147,5 +147,5 @@ export const isAnswerText = (part: Part): boolean =>
 
 export const textOf = (parts: Part[]): string => parts.map((part) => (isAnswerText(part) ? part.text : "")).join("");
 
-/** Not `randomUUID`, which pages without HTTPS lack. */
+/** Returns a random idempotency key. `randomUUID` is not available on pages without HTTPS. */
 export const randomKey = (): string => crypto.getRandomValues(new Uint32Array(4)).join("-");

@@ -1,4 +1,5 @@
-// `muster-agents/copilotkit`: lets CopilotKit's runtime run, load and stop threads on Muster, in place of its own memory.
+// `muster-agents/copilotkit`: lets CopilotKit's runtime run, load and stop threads on Muster instead of in its own
+// memory.
 
 import { type AbstractAgent, type BaseEvent, HttpAgent, type RunAgentInput } from "@ag-ui/client";
 import { Observable } from "rxjs";
@@ -65,6 +66,7 @@ class MusterRunner {
       const sent = JSON.parse(body as string) as RunInput;
       return Promise.resolve(asResponse(rejoining(client, target, sent, signal as AbortSignal)));
     };
+
     return new Observable((subscriber) => {
       agent.runAgent(input, { onEvent: ({ event }) => subscriber.next(event) }).then(
         () => subscriber.complete(),
@@ -105,21 +107,26 @@ class MusterRunner {
 
   #target(agentId = "default"): string {
     const target = this.#targets.get(agentId);
-    if (target === undefined)
+    if (target === undefined) {
       throw new InvalidRequest(
         `CopilotKit requested an unknown agent. Add the agent "${agentId}" to \`targets\`.`,
         "unknown_agent",
       );
+    }
     return target;
   }
 
-  /** With the backend's key in place of a token, a page could answer the questions that are for the app's staff. */
+  /**
+   * Uses an end-user token. With the backend's key, a page could answer questions that are meant for the application's
+   * staff.
+   */
   #client(user: string | undefined): UserClient {
-    if (!user)
+    if (!user) {
       throw new Unauthorized(
         "Pass `identifyUser` to CopilotRuntime, because every thread must belong to an end user.",
         "unauthenticated",
       );
+    }
     return new UserClient({ url: this.#url, token: () => this.#token(user) });
   }
 }

@@ -1,15 +1,17 @@
-// One run for the page, out of as many connections to the door as it takes.
+// Presents one continuous AG-UI run to the page, and reconnects to Muster's AG-UI endpoint as often as necessary.
 
 import { eventsOf, openRun, type RunEvent, type RunInput } from "../ag-ui/door.js";
 import { backOff } from "../client/api.js";
 import { Unavailable } from "../client/errors.js";
 import type { UserClient } from "../react/user-client.js";
 
-/** Connections in a row that may be cut at once. A stream that cannot be read at all must end as an error. */
+/**
+ * How many connections in a row may break quickly. A stream that can never be read must eventually end with an error.
+ */
 const CUTS_MAX = 5;
 const STEADY_MS = 10_000;
 
-/** For each start: the type of its end, and the field that names both. */
+/** For each start event: the type of its end event, and the id field that the two share. */
 const SPANS: Record<string, [string, string]> = {
   TEXT_MESSAGE_START: ["TEXT_MESSAGE_END", "messageId"],
   REASONING_START: ["REASONING_END", "messageId"],
@@ -18,13 +20,16 @@ const SPANS: Record<string, [string, string]> = {
   STEP_STARTED: ["STEP_FINISHED", "stepName"],
 };
 
-/** What a run has opened. The client throws at a second start, and at the run's end while anything is open. */
+/**
+ * Tracks what a run has started and not ended. The AG-UI client throws at a second start, and if the run ends while
+ * anything is open.
+ */
 class Spans {
   #ends: RunEvent[] = [];
-  /** The run and its sub-agents, which start only once; and whether each is open. */
+  /** Whether the run and each of its sub-agents is still open. Each of them may start only once. */
   readonly #begun = new Map<unknown, boolean>();
 
-  /** Returns whether the client may get the event. */
+  /** Records an event, and returns whether it may be passed to the client. */
   admit(event: RunEvent): boolean {
     const { type, subagentRunId } = event;
     if (type === "RUN_STARTED" || type === "SUBAGENT_STARTED") {
@@ -34,25 +39,32 @@ class Spans {
       if (!this.#begun.get(subagentRunId)) return false;
       this.#begun.set(subagentRunId, false);
     }
+
     const [end, field] = SPANS[type] ?? [];
     if (end && field) this.#ends.unshift({ type: end, [field]: event[field], subagentRunId });
     else this.#ends = this.#ends.filter((open) => Object.keys(open).some((name) => open[name] !== event[name]));
     return true;
   }
 
-  /** Ends all but the sub-agents. The door starts again what is still open. */
+  /**
+   * Returns the end events for everything except the sub-agents. After reconnecting, the server restarts whatever is
+   * still open.
+   */
   cut(): RunEvent[] {
     return this.#ends.splice(0);
   }
 
-  /** Ends the sub-agents whose own end was lost with a connection. */
+  /** Returns the end events for the sub-agents whose own end event was lost with a connection. */
   finish(): RunEvent[] {
     const open = [...this.#begun].filter(([id, isOpen]) => id !== undefined && isOpen);
     return open.reverse().map(([subagentRunId]) => ({ type: "SUBAGENT_FINISHED", subagentRunId }));
   }
 }
 
-/** The same input joins the same turn, with a snapshot that replaces what the page has. */
+/**
+ * Yields a run's events across reconnects. Sending the same input again joins the same turn, and starts with a snapshot
+ * that replaces the page's messages.
+ */
 export async function* rejoining(
   client: UserClient,
   target: string,
@@ -60,7 +72,8 @@ export async function* rejoining(
   signal: AbortSignal,
 ): AsyncGenerator<RunEvent, void> {
   const spans = new Spans();
-  for (let cuts = 0; ; ) {
+  let cuts = 0;
+  for (;;) {
     const exchange = await openRun(client, target, input);
     const opened = performance.now();
     try {
@@ -73,6 +86,7 @@ export async function* rejoining(
       cuts = performance.now() - opened > STEADY_MS ? 1 : cuts + 1;
       if (!(error instanceof Unavailable) || cuts > CUTS_MAX) throw error;
     }
+
     yield* spans.cut();
     await backOff(cuts);
     signal.throwIfAborted();

@@ -1,4 +1,4 @@
-// `this.ctx` of an agent.
+// Implements `this.ctx` of a hosted agent.
 
 import type { Instance } from "./instance.js";
 import { AgentId } from "./names.js";
@@ -22,7 +22,8 @@ export class AgentContext {
   }
 
   get storage(): Storage {
-    return (this.#storage ??= new Storage(() => this.#instance.database));
+    this.#storage ??= new Storage(() => this.#instance.database);
+    return this.#storage;
   }
 
   /** Keeps the instance in memory until the `work` promise settles. If the promise rejects, the error is logged. */

@@ -1,4 +1,4 @@
-// Hosts the classes of a file that extend this library's `Agent`.
+// Loads a file, and hosts its exported classes that extend this library's `Agent`.
 
 import { existsSync } from "node:fs";
 import { pathToFileURL } from "node:url";
@@ -10,38 +10,51 @@ import { DurableObject, env } from "./objects/workers.js";
 
 export type Exports = Record<string, unknown> & { hostOptions?: HostOptions; default?: { fetch?: unknown } };
 
-/** `undefined` if the file needs Cloudflare's own classes. */
+/**
+ * Returns the file's exports, or `undefined` if it needs Cloudflare's own classes and must run as a Cloudflare project.
+ */
 export async function loadFile(file: string): Promise<Exports | undefined> {
   if (!existsSync(file)) throw new Error(`there is no file named ${file}: check the path`);
   installLoader();
   Object.assign(env, process.env);
+
   try {
     const exported = (await import(pathToFileURL(file).href)) as Exports;
     const classes = Object.values(exported).filter((value) => typeof value === "function");
-    return !classes.some(isAgentClass) && classes.some((Class) => Class.prototype instanceof DurableObject)
-      ? undefined
-      : exported;
+    const hasOnlyDurableObjects =
+      !classes.some(isAgentClass) && classes.some((Class) => Class.prototype instanceof DurableObject);
+    return hasOnlyDurableObjects ? undefined : exported;
   } catch (error) {
     // A package such as @cloudflare/ai-chat imports more of `agents` than this library has.
-    if (error instanceof SyntaxError && /^file:.*node_modules.*module 'agents' does not provide/s.test(inspect(error)))
+    if (
+      error instanceof SyntaxError &&
+      /^file:.*node_modules.*module 'agents' does not provide/s.test(inspect(error))
+    ) {
       return undefined;
+    }
     throw new Error(`${file} failed to load: ${inspect(error)}`, { cause: error });
   }
 }
 
 function classesOf(exported: Exports, aliases: string[]): Record<string, AgentClass> {
   const classes: Record<string, AgentClass> = {};
-  for (const [name, value] of Object.entries(exported))
+  for (const [name, value] of Object.entries(exported)) {
     if (isAgentClass(value)) classes[name === "default" ? value.name : name] = value;
-  if (Object.keys(classes).length === 0)
+  }
+
+  if (Object.keys(classes).length === 0) {
     throw new Error("the file exports no class that extends Agent. Export your agent's class from the file");
+  }
+
   for (const alias of aliases) {
     const [name, className = ""] = alias.split("=");
     const Class = classes[className];
-    if (!name || !Class)
+    if (!name || !Class) {
       throw new Error(`--as ${alias}: expected NAME=CLASS, where CLASS is one of ${Object.keys(classes).join(", ")}`);
+    }
     classes[name] = Class;
   }
+
   return classes;
 }
 
@@ -53,6 +66,7 @@ export function hostFile(exported: Exports, aliases: string[], slots: number | u
       "muster-agents without a file argument.";
     console.error(`muster-agents: the default export's fetch() is not run for requests to agents. ${advice}`);
   }
+
   const running = host(classesOf(exported, aliases), {
     ...exported.hostOptions,
     ...(slots !== undefined && { slots }),

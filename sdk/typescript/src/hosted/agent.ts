@@ -1,4 +1,4 @@
-// The class that people extend. One object of it is one instance, with a name, a state and clients.
+// The `Agent` base class that applications extend. Each object of it is one instance, with a name, a state and clients.
 
 import { AgentContext } from "./agent-context.js";
 import { callableMethods, type CallableOptions } from "./callable.js";
@@ -83,17 +83,20 @@ export class Agent<Env = unknown, State = unknown, Props = unknown> {
   readonly #instance: Instance;
 
   constructor(ctx: AgentContext, env: Env) {
-    if (!(ctx instanceof AgentContext))
+    if (!(ctx instanceof AgentContext)) {
       throw new TypeError(
         "Only a host can create an agent, so do not call `new` on an agent class. If your class has a " +
           "constructor, it must call super(ctx, env)",
       );
+    }
+
     if (
       this.onStateChanged !== Agent.prototype.onStateChanged &&
       this.onStateUpdate !== Agent.prototype.onStateUpdate
     ) {
       throw new TypeError("Define onStateChanged or onStateUpdate, not both");
     }
+
     this.ctx = ctx;
     this.env = env;
     this.#instance = ctx.instance;
@@ -137,7 +140,7 @@ export class Agent<Env = unknown, State = unknown, Props = unknown> {
     const accept = scopes.getStore()?.accept;
     if (!accept) return this.onRequest(request);
     await accept(request);
-    // The constructor refuses this status.
+    // The `Response` constructor rejects the status 101.
     return Object.defineProperty(new Response(), "status", { value: 101 });
   }
 
@@ -318,7 +321,7 @@ export class Agent<Env = unknown, State = unknown, Props = unknown> {
     return this.#schedules<T>({}).find((schedule) => schedule.id === id);
   }
 
-  /** Private, as subclasses make one of the public methods callable by way of another. */
+  /** This method is private, because a subclass may override one public method with a call to another. */
   #schedules<T>(criteria: ScheduleCriteria): Schedule<T>[] {
     const all = this.#instance.timers.list("schedule").map(toSchedule<T>);
     return all.filter((schedule) => matches(schedule, criteria));

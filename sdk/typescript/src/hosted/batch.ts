@@ -1,4 +1,5 @@
-// Many WebSocket text frames in one buffer. Sending them one by one through `ws`, even corked, costs two buffers and two stream writes each.
+// Encodes many WebSocket text frames into one buffer. Sending them individually through `ws` costs two buffers and two
+// stream writes per frame, even on a corked socket.
 
 import { randomFillSync } from "node:crypto";
 
@@ -14,29 +15,35 @@ function nextMask(): number {
     randomFillSync(masks);
     masksUsed = 0;
   }
-  return masks.readInt32LE((masksUsed += 4) - 4);
+
+  const mask = masks.readInt32LE(masksUsed);
+  masksUsed += 4;
+  return mask;
 }
 
-/** Returns the offset behind what it wrote. */
+/** Writes a frame's payload length, and returns the offset that follows it. */
 function writeLength(buffer: Buffer, offset: number, length: number): number {
   if (length < 126) return buffer.writeUInt8(MASKED | length, offset);
   if (length < 65_536) return buffer.writeUInt16BE(length, buffer.writeUInt8(MASKED | 126, offset));
   return buffer.writeBigUInt64BE(BigInt(length), buffer.writeUInt8(MASKED | 127, offset));
 }
 
-/** As a client sends them (RFC 6455, 5.2). */
+/** Encodes the texts as masked frames, as a client must send them (RFC 6455, section 5.2). */
 export function encodeBatch(texts: string[]): Buffer {
   const lengths = texts.map((text) => Buffer.byteLength(text));
-  // Masking goes by words, and so up to three bytes beyond a frame, where the next is written afterwards.
+  // Masking works on 32-bit words, so it may overwrite up to three bytes after a frame. The next frame is written there
+  // later, and the last frame needs three spare bytes.
   const buffer = Buffer.allocUnsafe(lengths.reduce((sum, length) => sum + HEADER_BYTES_MAX + length, 3));
   const words = new DataView(buffer.buffer, buffer.byteOffset, buffer.length);
+
   let end = 0;
-  texts.forEach((text, index) => {
+  for (const [index, text] of texts.entries()) {
     const mask = nextMask();
     buffer[end] = FINAL_TEXT;
     const start = buffer.writeInt32LE(mask, writeLength(buffer, end + 1, lengths[index]!));
     end = start + buffer.write(text, start);
     for (let at = start; at < end; at += 4) words.setInt32(at, words.getInt32(at, true) ^ mask, true);
-  });
+  }
+
   return buffer.subarray(0, end);
 }

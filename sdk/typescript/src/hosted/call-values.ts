@@ -1,8 +1,9 @@
-// The arguments and results of calls between agents. They travel as JSON, which every library reads, and also as a
-// structured clone if JSON would change them.
+// Encodes the arguments and results of calls between hosted agents. They are sent as JSON, which every library can
+// read, and also as a structured clone if JSON would change them.
 
 import { deserialize, isOwnClass, isPlain, type Reducers, type Revivers, serialize } from "./clone.js";
 
+// The key that marks an object as a wrapper around a structured clone.
 export const MARK = "$clone";
 
 type Message = Request | Response;
@@ -11,14 +12,15 @@ const isMessage = (value: unknown): value is Message => value instanceof Request
 const hasOwnJson = (value: unknown): value is { toJSON: () => unknown } =>
   (isPlain(value) || isOwnClass(value)) && typeof value.toJSON === "function";
 
-/** Whether JSON gives the value back as it is. */
+/** Whether the value survives a round trip through JSON unchanged. */
 export function isJson(value: unknown, seen = new Set<unknown>()): boolean {
   if (typeof value === "number") return Number.isFinite(value) && !Object.is(value, -0);
   if (value === null || typeof value === "string" || typeof value === "boolean") return true;
   if (seen.has(value)) return false;
   seen.add(value);
-  if (Array.isArray(value))
+  if (Array.isArray(value)) {
     return Object.keys(value).length === value.length && value.every((item) => isJson(item, seen));
+  }
   return isPlain(value) && !(MARK in value) && Object.values(value).every((item) => isJson(item, seen));
 }
 
@@ -43,15 +45,20 @@ const REVIVERS: Revivers = {
   Own: ([value]: [unknown]) => value,
 };
 
-/** Empty if JSON will do. A promise only if bodies have to be read, so that other calls keep their order. */
+/**
+ * Returns the structured clone, or an empty string if JSON is sufficient. The result is a promise only if HTTP bodies
+ * have to be read, so that other calls keep their order.
+ */
 export function cloneOf(value: unknown): string | Promise<string> {
   if (value === undefined || isJson(value)) return "";
   const messages: Message[] = [];
-  const text = serialize(
-    value,
-    reducers((message) => void (message.body && messages.push(message))),
-  );
+
+  const collectBody = (message: Message): undefined => {
+    if (message.body) messages.push(message);
+  };
+  const text = serialize(value, reducers(collectBody));
   if (messages.length === 0) return text;
+
   const read = Promise.all(messages.map((message) => message.arrayBuffer()));
   return read.then((bodies) =>
     serialize(
@@ -63,7 +70,10 @@ export function cloneOf(value: unknown): string | Promise<string> {
 
 export const fromClone = (clone: string): unknown => deserialize(clone, REVIVERS);
 
-/** For a library that reads no clones. What JSON would empty is marked, so that it fits no type there. */
+/**
+ * Converts arguments for a library that cannot read clones. A value that JSON would empty is replaced with a marker, so
+ * that it fails the receiver's type checks.
+ */
 export function asJson(args: unknown[]): unknown {
   const isLost = (value: unknown) =>
     [Map, Set, ArrayBuffer, Headers].some((Class) => value instanceof Class) ||

@@ -1,4 +1,4 @@
-// Which methods of an agent there are, and which of them clients may call.
+// Looks up an agent's methods by name, and tracks which of them clients may call.
 
 /** The options of `callable`. */
 export interface CallableOptions {
@@ -16,9 +16,10 @@ const marked = new WeakMap<object, CallableOptions>();
  * `callable()(Counter.prototype.add)`.
  */
 export function callable(options: CallableOptions = {}) {
-  if (arguments.length > 1)
+  if (arguments.length > 1) {
     throw new TypeError("The decorator was used without being called. Write @callable(), with parentheses");
-  // With `experimentalDecorators` the method comes in a descriptor.
+  }
+  // With `experimentalDecorators`, the method is passed in a property descriptor.
   return (target: object, _context?: unknown, descriptor?: PropertyDescriptor): void => {
     const method: unknown = descriptor ? descriptor.value : target;
     if (typeof method !== "function") throw new TypeError("callable() can only be applied to methods");
@@ -33,7 +34,7 @@ function* prototypeChain(object: object): Generator<object> {
   for (let owner = object; owner !== Object.prototype; owner = Object.getPrototypeOf(owner) as object) yield owner;
 }
 
-/** By descriptor, so that a name that a client made up runs no getter. */
+/** Finds a method through its property descriptor, so that a name chosen by a client cannot run a getter. */
 export function findMethod(agent: object, name: string): Method | undefined {
   if (name === "constructor") return undefined;
   for (const owner of prototypeChain(agent)) {

@@ -1,4 +1,4 @@
-// Runs a method for a client or for another agent.
+// Runs a hosted agent's method for a client or for another agent.
 
 import { fromClone, wrapResult } from "./call-values.js";
 import { callableOptions, requireMethod } from "./callable.js";
@@ -58,16 +58,19 @@ export async function handleCall(
   const options = callableOptions(method);
   scope.forClient = c !== undefined;
   if (scope.forClient && !(options && scope.connection)) throw new Error(`Method ${name} is not callable`);
+
   try {
     const args = clone ? (fromClone(clone) as unknown[]) : sent;
     if (!options?.streaming) {
       const result = await method.apply(agent, args);
-      // Only a caller that sends the field reads clones.
+      // A caller that can read structured clones always sends the field `clone`.
       return reply.doneValue(clone === undefined ? result : await wrapResult(result));
     }
+
     const ended = new Deferred();
     await method.call(agent, new StreamingResponse(reply, ended.resolve), ...args);
     if (!reply.isOpen) return;
+
     // The method may have handed the stream to a callback.
     reply.signal.addEventListener("abort", () => ended.resolve());
     await ended.promise;

@@ -1,4 +1,4 @@
-// The classes of a host, with their options, as they are announced to Muster.
+// Validates the agent classes of a host and their options, and builds the description that the host sends to Muster.
 
 import { Agent, type AgentOptions } from "./agent.js";
 import type { AgentContext } from "./agent-context.js";
@@ -13,12 +13,12 @@ export interface AgentClass {
 
 export interface HostedClass {
   Class: AgentClass;
-  /** As in `env`. */
+  /** The class's name in `env`. */
   className: string;
-  /** As in URLs. */
+  /** The class's name in URLs. */
   name: string;
   options: AgentOptions;
-  /** The instance that gets tasks and notices. */
+  /** The name of the instance that receives tasks and notifications. */
   marketplace: string | undefined;
 }
 
@@ -27,7 +27,10 @@ export const TASK_SLOTS = 10;
 export const isAgentClass = (value: unknown): value is AgentClass =>
   typeof value === "function" && value.prototype instanceof Agent;
 
-/** Merged with those of its base classes: a subclass that sets one option must not lose `access`. */
+/**
+ * Merges a class's options with those of its base classes, so that a subclass that sets one option does not lose
+ * `access`.
+ */
 function optionsOf(Class: unknown): AgentOptions {
   return isAgentClass(Class) ? { ...optionsOf(Object.getPrototypeOf(Class)), ...Class.options } : {};
 }
@@ -41,21 +44,28 @@ export function hostedClasses(classes: Record<string, AgentClass>): Map<string, 
   const hosted = new Map<string, HostedClass>();
   let provider: HostedClass | undefined;
   for (const [className, Class] of Object.entries(classes)) {
-    if (!isAgentClass(Class))
+    if (!isAgentClass(Class)) {
       throw new TypeError(
         `${className} does not extend Agent. Import \`Agent\` from muster-agents, and use it as the base class`,
       );
+    }
+
     const name = kebab(className);
     const namesake = hosted.get(name);
     if (namesake?.Class === Class) continue;
-    if (namesake)
+    if (namesake) {
       throw new TypeError(
         `${namesake.className} and ${className} have the same name in URLs (${name}): rename one of the classes`,
       );
+    }
+
     const options = optionsOf(Class);
     checkOptions(className, options);
+
+    // This call warns at startup if the class has a `fetch` method that will not receive requests.
     hasFetchHook(Class.prototype as object);
-    // A class with two names gets tasks under the first.
+
+    // A class that is exported under two names receives tasks under the first name.
     const entry = {
       Class,
       className,
@@ -63,16 +73,20 @@ export function hostedClasses(classes: Record<string, AgentClass>): Map<string, 
       options,
       marketplace: provider?.Class === Class ? undefined : marketplaceInstance(Class, options),
     };
+
     if (entry.marketplace !== undefined) {
-      if (provider)
+      if (provider) {
         throw new TypeError(
           `${provider.className} and ${className} both handle tasks, but a host allows only one such class. To ` +
             "turn off tasks for one class, add `static options = { marketplace: false }` to that class",
         );
+      }
       provider = entry;
     }
+
     hosted.set(name, entry);
   }
+
   return hosted;
 }
 
@@ -84,6 +98,7 @@ export function announce({ Class, name, marketplace, options }: HostedClass): ob
     sendIdentityOnConnect,
     taskSlots = "onTask" in Class.prototype ? TASK_SLOTS : 0,
   } = options;
+
   return {
     class: name,
     again,
@@ -110,12 +125,17 @@ const OPTION_NAMES: string[] = [
   "hungScheduleTimeoutSeconds",
 ] satisfies (keyof AgentOptions)[];
 
-/** A misspelt `access` leaves a class open to all. Unknown names are no error, as the hosted platform has more. */
+/**
+ * Checks the options, because a misspelt `access` would leave a class open to everyone. Unknown names cause only a
+ * warning, because Cloudflare has more options.
+ */
 function checkOptions(className: string, options: AgentOptions): void {
   for (const name of Object.keys(options)) {
-    if (!OPTION_NAMES.includes(name))
+    if (!OPTION_NAMES.includes(name)) {
       console.error(`muster-agents: ${className}.options.${name} is unknown and has no effect`);
+    }
   }
-  if (![undefined, "anyone", "credential", "owner"].includes(options.access))
+  if (![undefined, "anyone", "credential", "owner"].includes(options.access)) {
     throw new TypeError(`${className}.options.access must be "anyone", "credential" or "owner"`);
+  }
 }

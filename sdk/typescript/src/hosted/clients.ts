@@ -1,4 +1,5 @@
-// The connections of an instance, and the hooks that are called as they come, speak and go.
+// Tracks the client connections of a hosted agent instance, and calls its hooks when clients connect, send and
+// disconnect.
 
 import { Connection } from "./connection.js";
 import { type Scope, scopes } from "./context.js";
@@ -25,9 +26,11 @@ export class Clients {
   }
 
   restore(list: ListedConnection[]): void {
-    for (const listed of list)
-      if (!this.#connections.has(listed.c))
+    for (const listed of list) {
+      if (!this.#connections.has(listed.c)) {
         this.#connections.set(listed.c, new Connection(this.#instance, listed, true));
+      }
+    }
   }
 
   broadcast(message: WSMessage, without: readonly (string | Connection)[]): void {
@@ -44,7 +47,9 @@ export class Clients {
 
   async connect(event: Frame<"connect">, scope: Scope): Promise<void> {
     const instance = this.#instance;
-    const connection = (scope.connection ??= new Connection(instance, event, false));
+    scope.connection ??= new Connection(instance, event, false);
+    const { connection } = scope;
+
     try {
       const request = await guard(
         instance,
@@ -60,18 +65,23 @@ export class Clients {
     }
   }
 
-  /** Returns the status that the agent's `fetch` answers with. */
+  /** Passes the handshake through the agent's `fetch`, and returns the status of its response. */
   async #shakeHands(connection: Connection, request: Request, scope: Scope): Promise<number> {
     let isAccepted = false;
     scope.accept = async (accepted) => {
       scope.accept = undefined;
-      await this.#accept(connection, (scope.request = accepted));
+      scope.request = accepted;
+      await this.#accept(connection, accepted);
       isAccepted = true;
     };
+
     try {
-      return (await fetchOf(this.#instance.agent)((scope.request = request))).status;
+      const fetch = fetchOf(this.#instance.agent);
+      scope.request = request;
+      return (await fetch(request)).status;
     } catch (error) {
-      // The agent's `fetch` has copied the response, for example to add a header, and Node refuses the status 101.
+      // The agent's `fetch` has copied the response, for example to add a header, and Node's `Response` rejects the
+      // status 101.
       if (isAccepted && error instanceof RangeError && error.message.includes("status")) return 101;
       throw error;
     }
@@ -84,13 +94,16 @@ export class Clients {
     if (await agent.shouldConnectionBeReadonly(connection, ctx)) connection.setReadonly(true);
     const protocol = await agent.shouldSendProtocolMessages(connection, ctx);
     if (connection.readyState !== connection.OPEN) return;
+
     state.initialize();
     this.#connections.set(connection.number, connection);
     connection.admit(protocol);
     await agent.onConnect(connection, ctx);
   }
 
-  /** The hot path: a synchronous `onMessage` costs no promise, an asynchronous one a single `then`. */
+  /**
+   * This is a hot path. A synchronous `onMessage` allocates no promise, and an asynchronous one needs a single `then`.
+   */
   message(event: Frame<"message">): void {
     const instance = this.#instance;
     const connection = this.#connections.get(event.c);
@@ -98,6 +111,7 @@ export class Clients {
       instance.sendFields("done", `"n":${event.n}`);
       instance.leave();
     };
+
     instance.enter();
     if (!connection) return done();
     scopes.run({ instance, connection, forClient: true }, () => {
@@ -119,6 +133,7 @@ export class Clients {
     this.#connections.delete(c);
     connection.markClosed();
     if (error) await this.#instance.report(new Error(error), connection);
+
     try {
       await this.#instance.agent.onClose(connection, code, reason, clean);
     } catch (thrown) {

@@ -1,8 +1,12 @@
-// Structured clone as text. Values are stored in this form, so unlike V8's own it must read the same in every runtime and version.
+// Serializes structured clones as text. Values are stored in this format, so unlike V8's own format it must be readable
+// in every runtime and version.
 
 import { DevalueError, parse, stringify } from "devalue";
 
-/** By the name of a type: what stands for a value of it, or anything falsy for a value of another type. */
+/**
+ * A function for each type name. It returns the serializable replacement for a value of that type, and a falsy value
+ * otherwise.
+ */
 export type Reducers = Record<string, (value: unknown) => unknown>;
 export type Revivers = Record<string, (reduced: never) => unknown>;
 
@@ -28,7 +32,7 @@ function tryClone(value: unknown): string | undefined {
 
 const enclosingErrors = new Set<Error>();
 
-/** An error must get through, so a property that cannot is left out. */
+/** Serializes an error. Properties that cannot be cloned are omitted, so that the error itself is always delivered. */
 function reduceError(error: Error): unknown {
   const names = enclosingErrors.has(error)
     ? []
@@ -48,13 +52,14 @@ function reviveError([name, message, properties, isDom]: [string, string, [strin
 
 const REDUCERS: Reducers = {
   Error: (value) => value instanceof Error && reduceError(value),
-  // A small Buffer shares its memory with others.
+  // The bytes are copied, because a small Buffer shares its memory with other Buffers.
   Bytes: (value) => Buffer.isBuffer(value) && new Uint8Array(value),
-  // Such as the result of a match. Names come after indexes.
+  // An array with named properties, such as the result of a regular expression. Named keys are listed after the
+  // indexes.
   NamedArray: (value) =>
     Array.isArray(value) &&
     /\D/.test(Object.keys(value).at(-1) ?? "") && { ...(value as object), length: value.length },
-  // devalue refuses these keys.
+  // devalue rejects objects with these keys.
   Entries: (value) =>
     isPlain(value) &&
     (Object.hasOwn(value, "__proto__") || Object.getOwnPropertySymbols(value).length > 0) &&
@@ -68,10 +73,13 @@ const REVIVERS: Revivers = {
   Entries: (entries: Entries) => Object.fromEntries(entries),
 };
 
-/** Throws a `DataCloneError` at what it cannot write, such as a function or an object of the program's own class. */
+/**
+ * Throws a `DataCloneError` for a value that cannot be cloned, such as a function or an instance of an application's
+ * class.
+ */
 export function serialize(value: unknown, reducers?: Reducers): string {
   try {
-    // UTF-8 has no lone surrogates.
+    // Unpaired surrogates are escaped, because UTF-8 cannot represent them.
     return stringify(value, { ...reducers, ...REDUCERS }).replaceAll(
       /\p{Surrogate}/gu,
       (unit) => `\\u${unit.charCodeAt(0).toString(16)}`,
@@ -92,7 +100,9 @@ export function isOwnClass(value: unknown): value is { toJSON?: () => unknown } 
 
 const WITHOUT_CLASSES: Reducers = { Fields: (value) => isOwnClass(value) && { ...value } };
 
-/** As storage takes values: an object of the program's own class keeps its fields. */
+/**
+ * Serializes a value for storage. An instance of an application's class is stored as a plain object with its fields.
+ */
 export const serializeData = (value: unknown): string => serialize(value, WITHOUT_CLASSES);
 
 export const deserializeData = (text: string): unknown => deserialize(text, { Fields: (fields: object) => fields });

@@ -1,4 +1,5 @@
-// A client of an agent, as its code sees it. The socket is Muster's: it stays open whatever becomes of this process.
+// A client's connection to a hosted agent. The Muster server owns the socket, which stays open even if this process
+// ends.
 
 import { checkSize, messageField, type WSMessage } from "./encoding.js";
 import type { Caller, ListedConnection } from "./frames.js";
@@ -37,11 +38,14 @@ export class Connection<State = unknown> {
   readonly #instance: Instance;
   #tags: string[];
   #state: State | null;
-  /** The state as Muster keeps it. */
+  /** The state in the encoding in which Muster stores it. */
   #stored: unknown;
   #readonly: boolean;
   #protocol: boolean;
-  /** The first `connection` frame makes Muster greet the client, so none is sent until the hooks have decided how. */
+  /**
+   * Whether the hooks have accepted the client. No `connection` frame is sent before that, because the first one makes
+   * Muster send its initial messages.
+   */
   #admitted: boolean;
   #open = true;
 
@@ -101,25 +105,29 @@ export class Connection<State = unknown> {
 
   /** Sends a message to the client. The message is dropped if the client has disconnected. */
   send(message: WSMessage): void {
-    if (this.#open)
+    if (this.#open) {
       this.#instance.sendFields(
         "send",
         `"to":${this.number},${messageField(message, this.#instance.sizes.messageBytesMax)}`,
       );
+    }
   }
 
   /** Closes the socket. */
   close(code = 1000, reason = ""): void {
     if (!this.#open) return;
-    if (!isCloseCode(code))
+    if (!isCloseCode(code)) {
       throw new RangeError(
         `${code} is not a close code that an application can send: use 1000, or a code from 3000 to 4999`,
       );
+    }
+
     this.#instance.send("close", {
       c: this.number,
       code,
       reason: checkSize("The close reason", String(reason), REASON_BYTES_MAX),
     });
+
     this.#open = false;
   }
 
@@ -136,8 +144,9 @@ export class Connection<State = unknown> {
   /** @internal */
   setTags(given: string[]): void {
     const tags = [...new Set([this.id, ...given])];
-    if (tags.length > TAGS_MAX)
+    if (tags.length > TAGS_MAX) {
       throw new RangeError(`A connection can have at most ${TAGS_MAX - 1} tags in addition to its id`);
+    }
     if (!tags.every((tag) => typeof tag === "string" && tag !== "" && tag.length <= TAG_LENGTH_MAX)) {
       throw new RangeError(`A tag must be a string of 1 to ${TAG_LENGTH_MAX} characters`);
     }

@@ -1,4 +1,4 @@
-// What the running code belongs to.
+// Tracks the hosted agent instance, connection and request for which the current async code runs.
 
 import { AsyncLocalStorage } from "node:async_hooks";
 import type { Agent } from "./agent.js";
@@ -10,12 +10,12 @@ export interface Scope {
   instance: Instance;
   connection?: Connection | undefined;
   request?: Request;
-  /** Lets the client in, while its handshake passes through the agent's `fetch`. */
+  /** Accepts the client. It is set while the client's handshake passes through the agent's `fetch`. */
   accept?: ((request: Request) => Promise<void>) | undefined;
   caller?: Caller | undefined;
-  /** The code acts on a call or message of `connection`, and so with its rights. */
+  /** True if the code handles a call or message from `connection`, and therefore has that client's permissions. */
   forClient?: boolean;
-  /** How many agents have called each other to get here. */
+  /** The depth of the chain of calls between agents that led here. */
   level?: number | undefined;
 }
 

@@ -1,5 +1,5 @@
-// Writes values as the link carries them. A frame that Muster cannot read ends every instance of the host, so whatever would make one
-// throws here, in the code that caused it.
+// Encodes values for the host's connection to Muster. A frame that Muster cannot read would end every instance of the
+// host, so invalid values throw here, in the code that produced them.
 
 import type { Content } from "./frames.js";
 
@@ -11,12 +11,12 @@ const ERROR_LENGTH_MAX = 8_192;
 const tooLarge = (what: string, bytesMax: number) => new RangeError(`${what} is larger than ${bytesMax} bytes`);
 
 export function checkSize(what: string, text: string, bytesMax: number): string {
-  // A UTF-16 unit takes three bytes at most, so short texts need not be measured.
+  // A UTF-16 code unit takes at most three bytes, so short texts need not be measured.
   if (text.length * 3 > bytesMax && Buffer.byteLength(text) > bytesMax) throw tooLarge(what, bytesMax);
   return text;
 }
 
-/** `JSON.stringify`, whose error at a bigint says where that is and what to do. SQL gives one for a large integer. */
+/** Like `JSON.stringify`, but with a helpful error for a bigint, which SQL queries return for large integers. */
 export function stringify(what: string, value: unknown): string {
   try {
     return JSON.stringify(value);
@@ -31,14 +31,17 @@ export function stringify(what: string, value: unknown): string {
   }
 }
 
-/** A value of the agent's code. Muster takes any JSON here, lone surrogates too. */
+/** Encodes a value that Muster passes on without parsing it. Any JSON is allowed, including unpaired surrogates. */
 export function opaqueJson(what: string, value: unknown, bytesMax: number): string {
   const text = stringify(what, value) as string | undefined;
   if (text === undefined) throw new TypeError(`${what} is not a JSON value`);
   return checkSize(what, text, bytesMax);
 }
 
-/** JSON that Muster reads. UTF-8 has no lone surrogates: they become U+FFFD, as on any WebSocket. */
+/**
+ * Encodes JSON that Muster parses. Unpaired surrogates become U+FFFD, as on any WebSocket, because UTF-8 cannot
+ * represent them.
+ */
 export function json(value: string | object): string {
   const text = stringify("The value", value);
   return text.includes("\\ud")
@@ -51,7 +54,7 @@ export function toBuffer(data: ArrayBuffer | ArrayBufferView): Buffer {
   return ArrayBuffer.isView(data) ? Buffer.from(data.buffer, data.byteOffset, data.byteLength) : Buffer.from(data);
 }
 
-/** The `text` or `b64` field of a `send` frame. */
+/** Returns the `text` or `b64` field of a `send` frame. */
 export function messageField(message: WSMessage, bytesMax: number): string {
   if (typeof message === "string") return `"text":${json(checkSize("The message", message, bytesMax))}`;
   const bytes = toBuffer(message);
@@ -60,15 +63,15 @@ export function messageField(message: WSMessage, bytesMax: number): string {
 }
 
 export function decodeBytes({ text, b64 }: Content): ArrayBuffer {
-  // Copied, as small buffers share their memory.
+  // The bytes are copied, because small Buffers share their memory.
   return new Uint8Array(b64 === undefined ? Buffer.from(text ?? "") : Buffer.from(b64, "base64")).buffer;
 }
 
-/** What a caller is told of something thrown: never the stack. */
+/** Returns the error message that a caller may see. It never includes the stack. */
 export function errorText(error: unknown): string {
   const text: unknown = error instanceof Error ? error.message : error;
   if (typeof text !== "string" || text === "") return "Unknown error";
-  // The cause of a long error is often on its last line.
+  // The middle is cut, because the cause of a long error is often on its last line.
   const half = ERROR_LENGTH_MAX / 2 - 3;
   return text.length <= ERROR_LENGTH_MAX ? text : `${text.slice(0, half)} […] ${text.slice(-half)}`;
 }

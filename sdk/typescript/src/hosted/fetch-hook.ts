@@ -1,5 +1,6 @@
-// Whether a class's own `fetch` is the hook for requests. Before there was such a hook, a program could give that name to any
-// method, such as one that sends its key to a URL. A client's request must not become that method's argument.
+// Decides whether a class's own `fetch` method is the hook for HTTP requests. Before that hook existed, a program could
+// give this name to any method, such as one that sends its key to a URL. A client's request must not be passed to such
+// a method.
 
 import { Agent } from "./agent.js";
 import { callableOptions, findMethod } from "./callable.js";
@@ -8,20 +9,24 @@ const HANDLES_REQUESTS = /super\.fetch|\.onRequest\b|new Response\b|Response\.(j
 
 const reported = new WeakSet<object>();
 
-/** Logs once if it is not. */
+/** Returns whether `fetch` looks like the request hook, and warns once per class if it does not. */
 export function hasFetchHook(agent: object): boolean {
   const method = findMethod(agent, "fetch");
   if (!callableOptions(method) && HANDLES_REQUESTS.test(String(method))) return true;
   const Class = agent.constructor;
-  if (!reported.has(Class))
+  if (!reported.has(Class)) {
     console.error(
       `muster-agents: ${Class.name}.fetch() is not run for requests unless its parameter is named ` +
         "`request`. The method must also have no @callable() decorator.",
     );
+  }
+
   reported.add(Class);
   return false;
 }
 
 export function fetchOf(agent: Agent): (request: Request) => Promise<Response> {
-  return (agent.fetch === Agent.prototype.fetch || hasFetchHook(agent) ? agent : Agent.prototype).fetch.bind(agent);
+  const usesOwnFetch = agent.fetch === Agent.prototype.fetch || hasFetchHook(agent);
+  const owner = usesOwnFetch ? agent : Agent.prototype;
+  return owner.fetch.bind(agent);
 }

@@ -1,4 +1,6 @@
-// The frames of the host protocol.
+// The frames that Muster sends to a host (a process that runs agent instances). The field names are short because they
+// are sent with every frame: `t` is the frame's type, `i` numbers the running instance, `n` the event, `c` the client
+// connection, `s` the tunnel, and `q` the host's request. `got` counts the frames that the other side has received.
 
 import type { TaskStatus } from "../client/values.js";
 
@@ -97,6 +99,7 @@ export type TunnelFrame =
   | { t: "tunnel_ready"; s: number }
   | { t: "tunnel_close"; s: number; code: number; reason: string };
 
+// The frames that are counted and acknowledged, and therefore sent again after a reconnect.
 export type CountedFrame =
   | TunnelFrame
   | InstanceFrame

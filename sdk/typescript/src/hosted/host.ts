@@ -1,4 +1,4 @@
-// Connects to Muster, and runs the instances that it starts here.
+// A host is a process that runs agent instances. It connects to Muster, which tells it which instances to start.
 
 import { createRequire } from "node:module";
 import { type AgentClass, announce, hostedClasses } from "./classes.js";
@@ -63,7 +63,7 @@ export interface HostOptions {
 /** Maps class names to agent classes. */
 type Classes = Record<string, AgentClass>;
 
-/** A class of any kind. */
+/** A hosted class, which is either an `Agent` or a Durable Object. */
 export interface Declared {
   /** The class's entry in the host's `hello`. */
   announcement: object;
@@ -87,12 +87,16 @@ export class Host<C extends Classes = Classes> {
   constructor(classes: C, options: HostOptions = {}, objects = new Map<string, Declared>()) {
     const { url = setting(["MUSTER_URL"]), slots } = options;
     const given = options.key ?? setting(["MUSTER_KEY"]);
-    // A pasted key brings blanks and quotes along.
+
+    // A pasted key often has spaces or quotes around it.
     const key = typeof given === "function" ? given : given?.replaceAll(/^\W+|\W+$/g, "");
+
     if (!url?.trim()) throw new TypeError("Set MUSTER_URL to Muster's address");
     if (!key) throw new TypeError("Set MUSTER_KEY to the key of an agent");
-    if (slots !== undefined && !(Number.isInteger(slots) && slots > 0))
+    if (slots !== undefined && !(Number.isInteger(slots) && slots > 0)) {
       throw new RangeError("`slots` must be a positive integer");
+    }
+
     this.#classes = new Map(objects);
     for (const [name, hosted] of hostedClasses(classes)) {
       this.#classes.set(name, {
@@ -100,6 +104,7 @@ export class Host<C extends Classes = Classes> {
         start: (services, start) => new Instance(services, hosted, start),
       });
     }
+
     const link = new Link({
       url: linkUrl(url.trim()),
       key: new Key(key, "MUSTER_KEY"),
@@ -112,10 +117,12 @@ export class Host<C extends Classes = Classes> {
       onFrame: (frame) => this.#receive(frame),
       onLost: () => this.#lose(),
     });
+
     this.tunnels = new Tunnels(link);
     const questions = new Questions(link);
     const namespaces = Object.fromEntries(Object.keys(classes).map((name) => [name, new Namespace(questions, name)]));
     this.env = { ...process.env, ...options.env, ...namespaces } as typeof this.env;
+
     let api: Api | undefined;
     this.#services = {
       link,
@@ -125,6 +132,7 @@ export class Host<C extends Classes = Classes> {
       options,
       onEnded: (i) => this.#instances.delete(i),
     };
+
     setDefaultQuestions(questions);
     this.#run().catch((error: Error) => link.end(error));
   }
@@ -156,8 +164,11 @@ export class Host<C extends Classes = Classes> {
    */
   async close(): Promise<void> {
     this.#services.link.drain();
-    // A task may come back while its instance is still busy here. It then runs until the instance is told to stop.
-    for (const instance of this.#instances.values()) if (instance instanceof Instance) instance.handOverTasks();
+    // A released task may return while its instance is still busy on this host. It then runs until the instance is
+    // stopped.
+    for (const instance of this.#instances.values()) {
+      if (instance instanceof Instance) instance.handOverTasks();
+    }
     await Promise.allSettled([this.closed]);
   }
 
@@ -166,6 +177,7 @@ export class Host<C extends Classes = Classes> {
       containStrays();
       await loadEngine();
     }
+
     this.#services.link.open();
     const timer = setInterval(() => {
       const now = performance.now();
@@ -183,10 +195,11 @@ export class Host<C extends Classes = Classes> {
 
   #start(start: Frame<"start">): void {
     const hosted = this.#classes.get(start.class);
-    if (!hosted)
+    if (!hosted) {
       return this.#services.link.send(
         json({ t: "done", i: start.i, n: 0, error: `This host has no class ${start.class}` }),
       );
+    }
     const instance = hosted.start(this.#services, start);
     this.#instances.set(start.i, instance);
     instance.loaded(0);
@@ -200,8 +213,9 @@ export class Host<C extends Classes = Classes> {
 }
 
 function linkUrl(address: string): string {
-  if (!/^(http|ws)s?:\/\//i.test(address) || !URL.canParse(address))
+  if (!/^(http|ws)s?:\/\//i.test(address) || !URL.canParse(address)) {
     throw new TypeError(`Muster's address must be an http, https, ws or wss URL, not ${address}`);
+  }
   const { protocol, host: authority, pathname } = new URL(address);
   return `${protocol.replace("http", "ws")}//${authority}${pathname.replace(/\/+$/, "")}/socket/host`;
 }

@@ -1,4 +1,4 @@
-// HTTP requests to an instance, as Fetch's Request and Response.
+// Converts HTTP requests to a hosted agent into Fetch `Request` objects, and streams its `Response` back to Muster.
 
 import type { Scope } from "./context.js";
 import { checkSize, decodeBytes, json, toBuffer } from "./encoding.js";
@@ -11,11 +11,13 @@ export const STATUSES_WITHOUT_BODY = [204, 205, 304];
 const PART_BYTES_MAX = 256 * 1024;
 const HEADERS_BYTES_MAX = 64 * 1024;
 
-/** Fetch holds a header as bytes, one to a character, and throws at anything wider. */
+/**
+ * Fetch stores each byte of a header as one character, and throws for wider characters, so those are encoded as UTF-8.
+ */
 export const toHeaders = (list: HeaderList): HeaderList =>
   list.map(([name, value]) => [name, /[\u0100-\uffff]/.test(value) ? Buffer.from(value).toString("latin1") : value]);
 
-/** The request that the agent gets, or the response given in its place. */
+/** Runs a host's `onBefore...` hook. Returns the request to pass to the agent, or the response that rejects it. */
 export async function guard(
   instance: Instance,
   hook: "onBeforeConnect" | "onBeforeRequest",
@@ -28,7 +30,10 @@ export async function guard(
   return result instanceof Response || result instanceof Request ? result : request;
 }
 
-/** The socket is open already, and only a code from 4000 keeps a client from coming back. */
+/**
+ * Maps a rejected handshake's status to a close code. The socket is already open, and only codes from 4000 stop a
+ * client from reconnecting.
+ */
 export const refusalCode = (status: number): number => (status >= 400 && status < 500 ? 4000 + status : 1011);
 
 export function requestOf(event: Frame<"request">, { signal }: Reply): Request {
@@ -47,11 +52,22 @@ export async function handleRequest(event: Frame<"request">, reply: Reply, scope
   try {
     scope.caller = event.caller ?? undefined;
     scope.request = requestOf(event, reply);
-    // Only the owner's own code sends a level, and the guard is for strangers.
+
+    // Only calls from the owner's own agents have a level. The guard applies only to requests from outside.
     const guarded = event.level ? scope.request : await guard(instance, "onBeforeRequest", scope.request);
-    const response = guarded instanceof Response ? guarded : await fetchOf(instance.agent)((scope.request = guarded));
-    if (!(response instanceof Response) || response.type === "error")
+
+    let response: Response;
+    if (guarded instanceof Response) {
+      response = guarded;
+    } else {
+      const fetch = fetchOf(instance.agent);
+      scope.request = guarded;
+      response = await fetch(guarded);
+    }
+
+    if (!(response instanceof Response) || response.type === "error") {
       throw new TypeError("onRequest must return a Response");
+    }
     await respond(response, reply);
   } catch (error) {
     if (reply.isOpen) await instance.report(error);
@@ -63,7 +79,8 @@ export function headOf({ status, headers: given, type, encodeBody }: Response & 
   status: number;
   headers: HeaderList;
 } {
-  // `fetch` has decoded the body of a response that is passed on, but has left these as they were. Workers would encode it again.
+  // If the response comes from `fetch`, its body is already decoded, but these headers still describe the encoded body.
+  // Cloudflare Workers would encode the body again.
   const stale =
     (type !== "default" || encodeBody === "automatic") && given.has("content-encoding")
       ? ["content-encoding", "content-length"]
@@ -74,22 +91,26 @@ export function headOf({ status, headers: given, type, encodeBody }: Response & 
 }
 
 export async function respond(response: Response, reply: Reply): Promise<void> {
-  // Held back for one tick of the event loop, so that a response that is complete goes out as a single frame.
+  // The head is buffered for one tick of the event loop, so that a complete response is sent as a single frame.
   let held: { status: number; b64?: string } | undefined = headOf(response);
   if (!response.body) return reply.done(held);
+
   const release = () => {
     if (held) reply.part(held);
     held = undefined;
   };
+
   const reader = (response.body as ReadableStream<Uint8Array>).getReader();
   const cancel = () => void reader.cancel().catch(() => undefined);
   reply.signal.addEventListener("abort", cancel);
   const tick = setImmediate(release);
+
   try {
     while (reply.isOpen) {
       const { done, value } = await reader.read();
       if (done) break;
       const bytes = toBuffer(value);
+
       for (let at = 0; at < bytes.length && reply.isOpen; at += PART_BYTES_MAX) {
         const part = bytes.subarray(at, at + PART_BYTES_MAX);
         if (held?.b64 !== undefined) release();
@@ -98,6 +119,7 @@ export async function respond(response: Response, reply: Reply): Promise<void> {
         await reply.pace(part.length);
       }
     }
+
     reply.done(held);
   } finally {
     clearImmediate(tick);

@@ -1,4 +1,5 @@
-// The run of an instance whose class extends this library's `Agent`.
+// A running instance of a class that extends this library's `Agent`. It dispatches Muster's events to the agent's
+// hooks.
 
 import type { Agent } from "./agent.js";
 import { AgentContext } from "./agent-context.js";
@@ -23,7 +24,9 @@ export class Instance extends Run {
   readonly state: SharedState;
   /** Set by the constructor of `Agent`, so that a subclass's constructor can already use the whole agent. */
   agent!: Agent;
-  /** Whether Muster has told it to finish its work and stop, as when its host drains. */
+  /**
+   * Whether Muster has told the instance to finish its work and stop, for example because its host is shutting down.
+   */
   isStopping = false;
   readonly #controller = new AbortController();
   #waitingFrames = 0;
@@ -46,7 +49,7 @@ export class Instance extends Run {
     return !this.hasEnded && !this.isDestroyed;
   }
 
-  /** From the call of `destroy` on, unless that fails. */
+  /** True from the call of `destroy` onwards, unless that call fails. */
   get isDestroyed(): boolean {
     return this.#deletion !== undefined;
   }
@@ -71,7 +74,10 @@ export class Instance extends Run {
     });
   }
 
-  /** Handlers that began in one tick of the event loop would interleave their calls of `ctx.storage`. */
+  /**
+   * Gives each frame its own tick of the event loop while the instance is busy. Handlers that started in the same tick
+   * would interleave their calls of `ctx.storage`.
+   */
   override receive(frame: InstanceFrame): void {
     if (frame.t === "stop") {
       this.isStopping = true;
@@ -98,7 +104,7 @@ export class Instance extends Run {
       level: "level" in event ? event.level : 0,
     };
     const answered = this.answer(event, (reply) => scopes.run(scope, () => this.#handle(event, reply, scope)));
-    // No caller waits for what the code does afterwards.
+    // Once the reply is sent, no caller waits for this code, so its further calls start a new chain.
     if (scope.level) void answered.then(() => (scope.level = 0));
   }
 
@@ -107,7 +113,9 @@ export class Instance extends Run {
       case "connect":
         return this.clients.connect(event, scope);
       case "closed":
-        for (const other of this.replies.values()) if (other.client === event.c) other.cancel();
+        for (const other of this.replies.values()) {
+          if (other.client === event.c) other.cancel();
+        }
         return this.clients.closed(event);
       case "write":
         return this.state.write(event.value, scope.connection, reply);
@@ -130,24 +138,24 @@ export class Instance extends Run {
     scopes.run({ instance: this }, () => super.cancel(n));
   }
 
-  /** Gives an error to `onError`, and logs what that throws. */
+  /** Passes an error to `onError`, and logs any error that the hook throws. */
   async report(error: unknown, connection?: Connection): Promise<void> {
     if (this.hasEnded || !this.agent) return this.log(error);
     try {
-      // Who declares `onError(error)` expects no connection in its place.
-      await (connection && this.agent.onError.length !== 1
-        ? this.agent.onError(connection, error)
-        : this.agent.onError(error));
+      // A hook that is declared as `onError(error)` does not expect a connection as its first argument.
+      if (connection && this.agent.onError.length !== 1) await this.agent.onError(connection, error);
+      else await this.agent.onError(error);
     } catch (unhandled) {
       this.log(unhandled);
     }
   }
 
   async destroy(): Promise<void> {
-    await (this.#deletion ??= this.ask({ what: "delete" }).catch((error: unknown) => {
+    this.#deletion ??= this.ask({ what: "delete" }).catch((error: unknown) => {
       this.#deletion = undefined;
       throw error;
-    }));
+    });
+    await this.#deletion;
   }
 
   protected onEnded(message: string): void {

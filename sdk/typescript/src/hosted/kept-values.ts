@@ -1,16 +1,21 @@
-// The states that Muster keeps for an instance and its connections. The code sees at once what it would see after a sleep.
+// Encodes the states that Muster stores for a hosted agent instance and for its connections. Each function also returns
+// the decoded value, so that the agent's code immediately sees what it would see after a restart.
 
 import { fromClone, isJson, MARK, unwrapResult } from "./call-values.js";
 import { isOwnClass, isPlain, type Reducers, serialize } from "./clone.js";
 import { checkSize, json, opaqueJson } from "./encoding.js";
 
-/** The shared state goes to clients, so it is JSON. `problem` names a `Set` or `Map`, whose content JSON drops. */
+/**
+ * Encodes the instance's state, which must be JSON because clients receive it. `problem` describes a `Set` or `Map`
+ * whose content JSON would drop.
+ */
 export function keepShared(given: unknown, bytesMax: number): { text: string; value: unknown; problem: string } {
   const exact = opaqueJson("The state", given, bytesMax);
-  // Half of a surrogate pair does not outlast the link's UTF-8.
+  // An unpaired surrogate would not survive the UTF-8 encoding of the connection.
   const text = exact.includes("\\ud") ? json(JSON.parse(exact) as object) : exact;
   let problem = "";
   if (text === exact && isJson(given)) return { text, value: given, problem };
+
   JSON.stringify(given, (key, item: unknown) => {
     if (item instanceof Set || item instanceof Map) {
       const what = `${item instanceof Set ? "Set" : "Map"}${key && ` at "${key}"`}`;
@@ -18,10 +23,11 @@ export function keepShared(given: unknown, bytesMax: number): { text: string; va
     }
     return item;
   });
+
   return { text, value: JSON.parse(text), problem };
 }
 
-/** A clone keeps a `Date` and a `Buffer` better than their JSON does. */
+/** `Date` and `Buffer` are excluded, because a structured clone preserves them better than their `toJSON` does. */
 const hasOwnJson = (value: unknown): value is { toJSON: () => unknown } =>
   typeof (value as { toJSON?: unknown } | null)?.toJSON === "function" &&
   !(value instanceof Date || Buffer.isBuffer(value));
@@ -30,7 +36,7 @@ const WITHOUT_CLASSES: Reducers = {
   Own: (value) => (hasOwnJson(value) ? [value.toJSON()] : isOwnClass(value) && [{ ...value }]),
 };
 
-/** Whether JSON would only drop undefined properties, and copy what is referred to twice. */
+/** Whether the only changes that JSON makes are to drop undefined properties and to copy shared references. */
 function fitsJson(value: unknown, enclosing: unknown[] = []): boolean {
   if (enclosing.includes(value)) return false;
   const fits = (item: unknown) => fitsJson(item, [...enclosing, value]);
@@ -39,10 +45,14 @@ function fitsJson(value: unknown, enclosing: unknown[] = []): boolean {
   return !(MARK in value) && Object.values(value).every((item) => item === undefined || fits(item));
 }
 
-/** A connection's state is a structured clone only where JSON, or the link's UTF-8, would lose something: older hosts read none. */
+/**
+ * Encodes a connection's state. It uses a structured clone only if JSON or UTF-8 would lose something, because older
+ * hosts cannot read clones.
+ */
 export function keepPrivate(given: unknown, bytesMax: number): { stored: unknown; value: unknown } {
   const what = "The connection's state";
   if (isJson(given) && !opaqueJson(what, given, bytesMax).includes("\\ud")) return { stored: given, value: given };
+
   const clone = serialize(given, WITHOUT_CLASSES);
   const cloned = fromClone(clone);
   const text = fitsJson(cloned) ? JSON.stringify(cloned) : "";

@@ -1,4 +1,5 @@
-// The link to Muster: a session that outlasts a cut connection with no frame lost or doubled, and a new session when it cannot.
+// The host's WebSocket connection to Muster. Frames are counted and acknowledged, so a session can resume after a brief
+// disconnect without losing or repeating a frame. If it cannot resume, a new session starts.
 
 import type { Socket } from "node:net";
 import WebSocket from "ws";
@@ -17,11 +18,11 @@ const RESUME_WITHIN_MS = 1_500;
 const SILENCE_MAX_MS = 6_000;
 const ACK_EVERY = { ms: 1_000, frames: 64, bytes: 1024 * 1024 };
 const RECONNECT_MS = { resuming: 25, first: 200, max: 2_000 };
-/** How long questions wait for a session. */
+/** How long queued requests wait for a session before they fail. */
 const OFFLINE_MAX_MS = 25_000;
-/** Muster gives busy instances 30 s, and their handlers 15 s more. */
+/** Muster gives busy instances 30 seconds to finish, and their handlers another 15 seconds. */
 const DRAIN_MAX_MS = 50_000;
-/** Above any frame that Muster's settings allow in practice. */
+/** Larger than any frame that Muster's settings allow in practice. */
 const INCOMING_BYTES_MAX = 1024 * 1024 * 1024;
 const CLOSE = { normal: 1000, protocolError: 1002, foreignClass: 4403 };
 
@@ -31,7 +32,7 @@ export interface LinkOptions {
   hello: object;
   needsTunnels: boolean;
   onFrame: (frame: CountedFrame) => void;
-  /** The session is over: its instances start elsewhere, and its questions get no answer. */
+  /** Called when the session has ended. Its instances restart elsewhere, and its open requests get no response. */
   onLost: () => void;
 }
 
@@ -51,7 +52,7 @@ export class Link {
   #session: string | undefined;
   #welcomed = false;
   #wasRefused = false;
-  /** A key that comes after a disconnect is for an attempt that was given up. */
+  /** Counts disconnects, so that a key which arrives for an abandoned connection attempt can be ignored. */
   #disconnects = 0;
   #flushPending = false;
   #draining = false;
@@ -61,7 +62,7 @@ export class Link {
   #heardAt = 0;
   #offlineMs = 0;
   #reconnectMs = RECONNECT_MS.first;
-  /** The last one logged, so that an outage is one line. */
+  /** The last message logged, so that an outage produces only one line. */
   #problem: string | undefined;
   #timers: {
     heartbeat?: NodeJS.Timeout;
@@ -72,7 +73,7 @@ export class Link {
 
   constructor(options: LinkOptions) {
     this.#options = options;
-    // A refusal is logged, so nobody has to wait for these.
+    // Errors are logged, so these promises are marked as handled in case nobody awaits them.
     void Promise.allSettled([this.ready, this.closed]);
   }
 
@@ -128,7 +129,10 @@ export class Link {
     this.#closed.reject(error);
   }
 
-  /** An immediate runs after all handlers and their promises, so what they send leaves as one write. */
+  /**
+   * An immediate runs after all current handlers and their promises, so everything that they send goes out in one
+   * write.
+   */
   #flushSoon(): void {
     if (this.#flushPending) return;
     this.#flushPending = true;
@@ -139,9 +143,11 @@ export class Link {
     this.#flushPending = false;
     if (!this.#welcomed || this.#socket?.readyState !== WebSocket.OPEN) return;
     const frames = this.#owesAck() ? [this.#takeAck()] : [];
-    for (let frame; (frame = this.#outbox.take()) !== undefined; ) frames.push(frame);
+    for (let frame = this.#outbox.take(); frame !== undefined; frame = this.#outbox.take()) frames.push(frame);
+
     if (!this.#tcp) return frames.forEach((frame) => this.#socket?.send(frame));
-    // Without compression `ws` writes its own frames at once and whole, so the two do not interleave.
+    // Without compression, `ws` writes each of its own frames immediately and completely, so they cannot interleave
+    // with this write.
     if (frames.length > 0) this.#tcp.write(encodeBatch(frames));
   };
 
@@ -164,22 +170,26 @@ export class Link {
       maxPayload: INCOMING_BYTES_MAX,
       perMessageDeflate: false,
     });
+
     this.#socket = socket;
     this.#heardAt = performance.now();
+
     let failure: string | undefined;
-    // Bun has a `ws` of its own, which does not show its TCP socket.
+    // Bun has its own implementation of `ws`, which does not expose the TCP socket.
     if (!process.versions.bun) socket.on("upgrade", (response) => (this.#tcp = response.socket));
     socket.on("open", () => {
-      // Any bytes are a sign of life: on a slow line one frame may take long.
+      // Any bytes count as a sign of life, because one frame may take a long time on a slow connection.
       this.#tcp?.on("data", () => (this.#heardAt = performance.now()));
       socket.send(
         json({ t: "hello", ...hello, ...(this.#session !== undefined && { resume: this.#session, got: this.#got }) }),
       );
     });
+
     socket.on("message", (data: Buffer) => {
       if (!this.#tcp) this.#heardAt = performance.now();
       if (socket === this.#socket) this.#receive(data);
     });
+
     socket.on("unexpected-response", (_request, response) => {
       void describeRefusal(response).then((why) => {
         failure = why;
@@ -187,6 +197,7 @@ export class Link {
         socket.terminate();
       });
     });
+
     socket.on("error", (error: NodeJS.ErrnoException) => (failure ??= error.message || error.code));
     socket.on("close", (code, reason) => {
       if (socket === this.#socket) this.#cut(code, failure ?? `${code} ${reason.toString()}`.trim());
@@ -200,6 +211,7 @@ export class Link {
       this.#outbox.acknowledge(frame.got);
       return this.#flushSoon();
     }
+
     this.#got += 1;
     this.#sinceAck.frames += 1;
     this.#sinceAck.bytes += data.length;
@@ -209,19 +221,24 @@ export class Link {
 
   #welcome(welcome: Frame<"welcome">): void {
     const { session, resumed, got } = welcome;
-    if (this.#options.needsTunnels && !welcome.tunnels)
+    if (this.#options.needsTunnels && !welcome.tunnels) {
       return this.#refused("Durable Objects are unavailable until every node is upgraded");
+    }
+
     this.sizes = sizesOf(welcome);
     if (!resumed && this.#session !== undefined) this.#loseSession();
     if (this.#ended) return;
+
     this.#stopGivingUp();
     this.#session = session;
     this.#welcomed = true;
     this.#wasRefused = false;
     this.#reconnectMs = RECONNECT_MS.first;
+
     this.#outbox.acknowledge(got);
     this.#outbox.rewind();
     this.#flushSoon();
+
     if (this.#problem !== undefined) this.#log("connected to Muster");
     this.#problem = undefined;
     this.#ready.resolve();
@@ -239,9 +256,11 @@ export class Link {
   #heartbeat(): void {
     this.#offlineMs = this.#session === undefined && !this.#outbox.isEmpty ? this.#offlineMs + ACK_EVERY.ms : 0;
     if (this.#offlineMs >= OFFLINE_MAX_MS) this.#loseSession();
-    if (this.#socket && performance.now() - this.#heardAt > SILENCE_MAX_MS)
+    if (this.#socket && performance.now() - this.#heardAt > SILENCE_MAX_MS) {
       this.#giveUp("the server stopped responding");
-    else if (this.#welcomed) this.#socket?.send(this.#takeAck());
+    } else if (this.#welcomed) {
+      this.#socket?.send(this.#takeAck());
+    }
   }
 
   #cut(code: number, why: string): void {
@@ -252,7 +271,7 @@ export class Link {
     this.#reconnect(RECONNECT_MS.resuming);
   }
 
-  /** A key's function is asked once more. */
+  /** A key that comes from a function may have expired, so only the second rejection in a row is final. */
   #keyRefused(why: string): void {
     if (this.#wasRefused || !this.#options.key.isRenewable) this.#refused(why);
     this.#wasRefused = true;
@@ -262,7 +281,10 @@ export class Link {
     this.end(new Refused(`Muster rejected this host: ${why}`));
   }
 
-  /** Also drops a connection that is being made: it may be asking to resume the session that ends here. */
+  /**
+   * Ends the session and reconnects. A connection in progress is dropped too, because it may be trying to resume this
+   * session.
+   */
   #giveUp(why: string): void {
     this.#log(`no connection to ${this.#options.url} (${why}); trying again`);
     this.#reconnect(this.#reconnectMs * (0.5 + Math.random() / 2));
@@ -292,7 +314,7 @@ export class Link {
     this.#stopGivingUp();
     this.#session = undefined;
     this.#got = 0;
-    // Before the outbox is replaced: nothing that ending instances send may reach the next session.
+    // This must precede the new outbox, so that nothing that the ending instances send reaches the next session.
     this.#options.onLost();
     this.#outbox.wakeWriters();
     this.#outbox = new Outbox();

@@ -1,6 +1,8 @@
-// Module hooks with which the command runs code that was written for a bundler: TypeScript, decorators, imports without extensions.
+// Module hooks with which `muster-agents` runs code that was written for a bundler, such as TypeScript, decorators and
+// imports without extensions.
 //
-// Node calls them in this thread where it has `registerHooks`, and otherwise in another, where `next` returns a promise.
+// If Node has `registerHooks`, the hooks run in this thread. Otherwise they run in another thread, where `next` returns
+// a promise.
 
 import { readFileSync } from "node:fs";
 import module, { type LoadHook, type ResolveHook } from "node:module";
@@ -15,7 +17,10 @@ export const PLATFORM_MODULES = {
   "cloudflare:sockets": "./objects/other-modules.js",
   "cloudflare:workflows": "./objects/other-modules.js",
 };
-/** A project keeps the SDK for its pages, while its server gets this copy of the library. */
+/**
+ * Imports of these names resolve to this copy of the library. A project can still use Cloudflare's SDK in its web
+ * pages.
+ */
 const OWN_MODULES = new Map(
   Object.entries({
     ...PLATFORM_MODULES,
@@ -42,7 +47,7 @@ export function installLoader(): void {
   const { Bun: bun } = globalThis as { Bun?: Bun };
   const { registerHooks } = module as { registerHooks?: (hooks: object) => void };
   if (bun) {
-    // Bun compiles by itself.
+    // Bun compiles TypeScript itself.
     const loadOwn = async (file: string) => ({ loader: "object", exports: (await import(file)) as object });
     bun.plugin({
       name: "muster-agents",
@@ -59,12 +64,14 @@ export const resolve: ResolveHook = (specifier, context, next) => {
   const own = OWN_MODULES.get(specifier);
   if (!isImport(context)) return next(specifier, context);
   if (own) return next(new URL(own, import.meta.url).href, context);
+
   const { parentURL } = context;
   const retry = (error: unknown) => {
     const found = isProjectFile(parentURL) && resolveAsBundler(specifier, fileURLToPath(parentURL));
     if (!found) throw error;
     return next(pathToFileURL(found).href, context);
   };
+
   try {
     const resolved = next(specifier, context);
     return resolved instanceof Promise ? resolved.catch(retry) : resolved;
@@ -73,11 +80,15 @@ export const resolve: ResolveHook = (specifier, context, next) => {
   }
 };
 
-/** esbuild knows the `paths` of tsconfig.json too. It bundles one import, with an empty file in its place. */
+/**
+ * Resolves an import with esbuild, which also applies the `paths` of tsconfig.json. It bundles only this import, and
+ * treats the imported file as empty.
+ */
 function resolveAsBundler(specifier: string, importer: string): string | undefined {
   const folder = path.dirname(importer);
   const loader = Object.fromEntries(SOURCE_EXTENSIONS.map((extension) => [extension, "empty" as const]));
   const stdin = { contents: `import ${JSON.stringify(specifier)};`, resolveDir: folder };
+
   try {
     const { metafile } = esbuild().buildSync({
       stdin,
@@ -89,6 +100,7 @@ function resolveAsBundler(specifier: string, importer: string): string | undefin
       platform: "node",
       logLevel: "silent",
     });
+
     return path.resolve(folder, metafile.inputs["<stdin>"]!.imports[0]!.path);
   } catch {
     return undefined;
@@ -97,7 +109,8 @@ function resolveAsBundler(specifier: string, importer: string): string | undefin
 
 function needsCompiling(file: string): boolean {
   if (/\.(m?ts|[jt]sx|json)$/.test(file)) return true;
-  // Even plain JavaScript is compiled, since Node does not say where a syntax error of an imported module is.
+  // Even plain JavaScript is compiled, because Node does not report the location of a syntax error in an imported
+  // module.
   if (file.endsWith(".mjs")) return true;
   return file.endsWith(".js") && /^\s*@\w|@callable/m.test(readFileSync(file, "utf8"));
 }
@@ -108,8 +121,10 @@ export const load: LoadHook = (url, context, next) => {
     !isProjectFile(url) ||
     url.startsWith(new URL("..", import.meta.url).href) ||
     !needsCompiling(fileURLToPath(url))
-  )
+  ) {
     return next(url, context);
+  }
+
   const file = fileURLToPath(url);
   // `build` reads the file's tsconfig.json, which `transform` does not.
   const { outputFiles } = esbuild().buildSync({
@@ -123,5 +138,6 @@ export const load: LoadHook = (url, context, next) => {
     sourcemap: "inline",
     logLevel: "silent",
   });
+
   return { format: "module", source: outputFiles[0]!.text, shortCircuit: true };
 };

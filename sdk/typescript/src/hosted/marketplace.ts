@@ -1,4 +1,4 @@
-// The tasks and notices of the agent whose key the host has.
+// Delivers the tasks and notifications of the host's agent account to an instance's `onTask` and `onNotice` hooks.
 
 import { pathOf } from "../client/api.js";
 import { Unavailable } from "../client/errors.js";
@@ -51,14 +51,16 @@ export interface Task<Input = unknown> extends Omit<TaskRecord<Input>, "attempt"
 
 function sendChunk(attempt: Attempt, content: string, { kind, metadata }: ChunkOptions = {}): Promise<void> {
   if (typeof content !== "string") throw new TypeError("The content of a chunk must be a string");
-  // Copied, since it may be sent later.
+  // The chunk is copied, because it may be sent after the caller has modified it.
   const chunk = JSON.parse(
     opaqueJson("The chunk", { content: checkSize("The chunk", content, CHUNK_BYTES_MAX), kind, metadata }, Infinity),
   ) as Fields;
   return attempt.hasEnded ? Promise.resolve() : attempt.write({ chunk });
 }
 
-/** A hosted agent gets its task without a claim, so it reads what a claim would bring. */
+/**
+ * Fetches the saved progress of a task. A worker gets this with its claim, but a hosted agent receives only the task.
+ */
 async function readSaved(
   instance: Instance,
   id: string,
@@ -70,7 +72,8 @@ async function readSaved(
     return { checkpoint, charged, records: await api.request<RecordPage>("GET", `${pathOf("tasks", id)}/records`) };
   } catch (error) {
     if (error instanceof Unavailable) throw error;
-    // A host that only sends chunks needs neither REST nor the scope `read`, so only an operation fails.
+    // A host that only sends chunks needs neither REST nor the scope `read`. The error is therefore thrown only when
+    // the handler starts an operation.
     const message =
       "The task cannot continue, because the host could not read its finished steps. Check that the host's key has " +
       `the \`read\` scope, and then retry the task. The request failed with: ${(error as Error).message}`;
@@ -96,24 +99,29 @@ export async function handleTask(
   instance: Instance,
 ): Promise<void> {
   if (!instance.agent.onTask) throw new Error("This agent does not accept tasks, because it does not implement onTask");
-  // A task that names its provider comes without a claim, so its `attempt` is that of an earlier run.
+  // A task that is sent directly to this agent has no claim, so its `attempt` refers to an earlier run.
   const isNamed = record.audience === "provider";
-  const saved = again || (isNamed && record.attempt) || record.retry_of ? await readSaved(instance, record.id) : {};
+  const mayHaveProgress = again || (isNamed && record.attempt) || record.retry_of;
+  const saved = mayHaveProgress ? await readSaved(instance, record.id) : {};
+
   const claim = {
-    // An event that is delivered again may be older than the charges among the records.
+    // A redelivered event may have an outdated `charged`, so the value that was fetched with the records is preferred.
     task: { ...record, ...(saved.charged && { charged: saved.charged }) },
     attempt: isNamed ? undefined : record.attempt,
     ...saved,
     last_seq: (saved.checkpoint ?? saved.records?.records.some(({ attempt }) => attempt)) ? 1 : 0,
   };
+
   const transport = new TaskTransport(reply, instance);
   const attempt = new Attempt(transport, claim);
   attempt.isDraining = instance.isStopping;
+
   const members = taskOf(attempt);
   const task: Task = {
     ...members,
     ...record,
-    // The record of a scheduled task has a field of this name, which is `scheduledBy` here.
+    // The REST fields of a scheduled task include `schedule`, which must not replace the method. Its value is in
+    // `scheduledBy`.
     schedule: members.schedule,
     outcome: members.outcome,
     get stopReason() {
@@ -125,14 +133,17 @@ export async function handleTask(
         ? members.send(first, second, payload)
         : sendChunk(attempt, first, second)) as Task["send"],
   };
+
   reply.signal.throwIfAborted();
   reply.signal.addEventListener("abort", () => transport.onCancel(attempt));
   instance.attempts.add(attempt);
+
   let running: Promise<unknown> | undefined;
   await supervise(attempt, () => (running = callHandler(instance, task))).finally(() =>
     instance.attempts.delete(attempt),
   );
-  // Unless the reply has ended the task, the end of this event must not.
+
+  // If the task has not been completed or failed, this part stops Muster from ending it when the event ends.
   reply.partValue("released");
   // The instance stays busy until an interrupted handler has unwound.
   await running?.catch(() => {});
@@ -140,9 +151,11 @@ export async function handleTask(
 
 export async function handleNotice({ event, payload }: Frame<"notice">, instance: Instance): Promise<void> {
   for (const attempt of instance.attempts) attempt.onEvent(event, payload ?? {});
-  // A message that no code has seen must not count as acknowledged.
-  if (!instance.agent.onNotice && event === "new_message")
+  // A message that no code has handled must not be acknowledged.
+  if (!instance.agent.onNotice && event === "new_message") {
     throw new Error("This agent does not accept messages, because it does not implement onNotice");
+  }
+
   try {
     await instance.agent.onNotice?.(event, payload);
   } catch (error) {

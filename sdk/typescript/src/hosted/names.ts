@@ -1,6 +1,9 @@
 // The names of classes and instances.
 
-/** `ChatAgent` is `chat-agent` in URLs, by the rule of the clients. */
+/**
+ * Converts a class name to its form in URLs, such as `ChatAgent` to `chat-agent`. It must match the rule that clients
+ * use.
+ */
 export function kebab(name: string): string {
   if (name === name.toUpperCase() && name !== name.toLowerCase()) return name.toLowerCase().replaceAll("_", "-");
   const dashed = name.replaceAll(/[A-Z]/g, (letter) => `-${letter.toLowerCase()}`);

@@ -1,14 +1,15 @@
-// The frames of one session that Muster has not acknowledged.
+// Buffers the frames that the host has sent or will send in one session, until Muster acknowledges them.
 
 import { Deferred } from "../deferred.js";
 
-/** Characters on their way; further frames wait for an acknowledgement. */
+/** The maximum number of unacknowledged characters. Further frames wait for an acknowledgement. */
 const IN_FLIGHT_MAX = 4 * 1024 * 1024;
 
 export class Outbox {
   readonly #frames: string[] = [];
-  /** Indexes of the first frame that is unacknowledged, and of the first that is unsent. */
+  /** The index of the first unacknowledged frame. */
   #head = 0;
+  /** The index of the first unsent frame. */
   #next = 0;
   #acknowledged = 0;
   #inFlight = 0;
@@ -27,27 +28,31 @@ export class Outbox {
   /** The next frame to send, if one may be sent. */
   take(): string | undefined {
     if (this.#next === this.#frames.length || this.#inFlight >= IN_FLIGHT_MAX) return undefined;
-    const frame = this.#frames[this.#next++]!;
+    const frame = this.#frames[this.#next]!;
+    this.#next += 1;
     this.#inFlight += frame.length;
     return frame;
   }
 
   acknowledge(got: number): void {
     for (; this.#acknowledged < got && this.#head < this.#next; this.#acknowledged += 1) {
-      const { length } = this.#frames[this.#head++]!;
+      const { length } = this.#frames[this.#head]!;
+      this.#head += 1;
       this.#inFlight -= length;
       this.#length -= length;
     }
-    // Not each time: a long backlog would be moved for every acknowledgement.
+
+    // The array is compacted only occasionally. Otherwise every acknowledgement would move a long backlog.
     if (this.#head * 2 >= this.#frames.length) {
       this.#frames.splice(0, this.#head);
       this.#next -= this.#head;
       this.#head = 0;
     }
+
     if (this.#length < IN_FLIGHT_MAX) this.wakeWriters();
   }
 
-  /** Whatever is unacknowledged will be sent again. */
+  /** Makes all unacknowledged frames be sent again. */
   rewind(): void {
     this.#next = this.#head;
     this.#inFlight = 0;
@@ -55,7 +60,9 @@ export class Outbox {
 
   /** Resolves when the backlog is small. */
   room(): Promise<void> {
-    return this.#length < IN_FLIGHT_MAX ? Promise.resolve() : (this.#room ??= new Deferred()).promise;
+    if (this.#length < IN_FLIGHT_MAX) return Promise.resolve();
+    this.#room ??= new Deferred();
+    return this.#room.promise;
   }
 
   wakeWriters(): void {

@@ -1,4 +1,4 @@
-// Questions to Muster that wait for their answers.
+// Sends a host's requests (`ask` frames) to Muster, and matches the responses to them.
 
 import { Deferred } from "../deferred.js";
 import { json } from "./encoding.js";
@@ -34,7 +34,8 @@ export class Questions {
 
   async ask(question: Question, i?: number, send = (frame: string) => this.#link.send(frame)): Promise<unknown> {
     if (this.#link.ended) throw new AskError("The host is closed", false);
-    const q = (this.#count += 1);
+    this.#count += 1;
+    const q = this.#count;
     send(json({ t: "ask", q, i, ...question }));
     const answer = new Deferred<unknown>();
     this.#open.set(q, { answer, i });
@@ -48,8 +49,12 @@ export class Questions {
     else open?.answer.reject(new AskError(error, retry));
   }
 
-  /** Rejects the questions of one instance, or with `undefined` those of code outside any. */
+  /**
+   * Rejects the open requests of one running instance. With `undefined`, it rejects those made outside any instance.
+   */
   abandon(i: number | undefined, error: string): void {
-    for (const [q, open] of this.#open) if (open.i === i) this.answer({ t: "answer", q, error, retry: true });
+    for (const [q, open] of this.#open) {
+      if (open.i === i) this.answer({ t: "answer", q, error, retry: true });
+    }
   }
 }

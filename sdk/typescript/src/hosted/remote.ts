@@ -1,4 +1,4 @@
-// Calls agents by name, wherever they run.
+// Calls hosted agent instances by name through Muster, on whichever host they run.
 
 import { randomUUID } from "node:crypto";
 import { setImmediate as nextImmediate } from "node:timers/promises";
@@ -97,12 +97,15 @@ export class Namespace<T = Untyped> {
       id: new AgentId(name),
       fetch: async (input: Request | string | URL, init?: RequestInit) => forward(new Request(input, init), ask),
     };
+
     return new Proxy(local, {
       get(target, method): unknown {
-        // `await` and `JSON.stringify` probe for the last two.
-        if (typeof method !== "string" || method in target || method === "then" || method === "toJSON")
+        // `await` looks for `then`, and `JSON.stringify` for `toJSON`, so these names must not become remote calls.
+        if (typeof method !== "string" || method in target || method === "then" || method === "toJSON") {
           return Reflect.get(target, method);
-        // In JSON a trailing `undefined` would be `null`, and override a parameter's default.
+        }
+        // Trailing `undefined` arguments are dropped. In JSON they would become `null` and override the parameters'
+        // defaults.
         return (...args: unknown[]) =>
           call(method, args.slice(0, args.findLastIndex((arg) => arg !== undefined) + 1), ask);
       },
@@ -113,7 +116,7 @@ export class Namespace<T = Untyped> {
   ask(question: Question): Promise<unknown> {
     const scope = scopes.getStore();
     const asker = scope?.instance.services.questions === this.#questions ? scope.instance : this.#questions;
-    // Each answer gets its own tick of the event loop, as events do.
+    // Each response gets its own tick of the event loop, as events do.
     return asker.ask({ ...question, class: this.#class, level: (scope?.level ?? 0) + 1 }).finally(nextImmediate);
   }
 }
@@ -125,11 +128,13 @@ async function call(method: string, args: unknown[], ask: (question: Question) =
 }
 
 async function forward(request: Request, ask: (question: Question) => Promise<unknown>): Promise<Response> {
-  if (request.headers.has("upgrade"))
+  if (request.headers.has("upgrade")) {
     throw new TypeError(
       "fetch() on a remote agent cannot forward a WebSocket upgrade request. Connect the WebSocket client " +
         "directly to Muster instead",
     );
+  }
+
   const b64 = Buffer.from(await request.arrayBuffer()).toString("base64");
   const question = { what: "request", method: request.method, url: request.url, headers: [...request.headers], b64 };
   const answer = (await ask(question)) as { status: number; headers: HeaderList } & Content;
@@ -141,18 +146,22 @@ async function forward(request: Request, ask: (question: Question) => Promise<un
 
 let defaultQuestions: Questions | undefined;
 
-/** Code outside any instance that names a class by a string uses the host that was made last. */
+/**
+ * Sets the host to use when code outside any instance names a class by a string. The most recently created host wins.
+ */
 export function setDefaultQuestions(questions: Questions): void {
   defaultQuestions = questions;
 }
 
 function namespaceOf<T>(given: Namespace<T> | string): Namespace<T> {
   if (given instanceof Namespace) return given;
-  if (typeof given !== "string")
+  if (typeof given !== "string") {
     throw new TypeError(
       "The agent class passed to getAgentByName() is not in env. If the class runs on another host, pass its " +
         'name as a string, as in getAgentByName("Room", "lobby")',
     );
+  }
+
   const questions = scopes.getStore()?.instance.services.questions ?? defaultQuestions;
   if (!questions) throw new Error("This process is not connected to Muster. Call host() first");
   return new Namespace(questions, given);

@@ -1,10 +1,10 @@
-// The answer to one event: any number of parts, then one `done`.
+// The host's reply to one event from Muster. It consists of any number of `part` frames and one `done` frame.
 
 import { Deferred } from "../deferred.js";
 import { errorText, opaqueJson } from "./encoding.js";
 import type { Run } from "./run.js";
 
-/** Bytes that a response may be ahead of its reader. */
+/** The maximum number of bytes by which a response may be ahead of its reader. */
 const AHEAD_MAX = 2 * 1024 * 1024;
 
 const valueField = (value: unknown, { sizes }: Run) =>
@@ -13,7 +13,7 @@ const valueField = (value: unknown, { sizes }: Run) =>
 export class Reply {
   readonly #instance: Run;
   readonly #n: number;
-  /** Made on demand: most events never ask, and one costs more than the rest of a call. */
+  /** Created on demand, because most events never use it, and it costs more than the rest of a call. */
   #controller: AbortController | undefined;
   #cancelled = false;
   #done = false;
@@ -22,7 +22,7 @@ export class Reply {
   #flushes = 0;
   #confirmedFlushes = 0;
 
-  /** @param client The connection whose event this is. */
+  /** @param client The number of the client connection that caused the event. */
   constructor(
     instance: Run,
     n: number,
@@ -32,12 +32,12 @@ export class Reply {
     this.#n = n;
   }
 
-  /** Whether anything more would be heard. */
+  /** Whether the reply has neither ended nor been cancelled. */
   get isOpen(): boolean {
     return !this.#done && !this.#cancelled;
   }
 
-  /** Aborted when nobody waits for the answer any more. */
+  /** Aborted when the event is cancelled, because nobody waits for the reply any more. */
   get signal(): AbortSignal {
     this.#controller ??= new AbortController();
     if (this.#cancelled) this.#controller.abort();
@@ -72,6 +72,7 @@ export class Reply {
     this.taken(0);
   }
 
+  // Handles Muster's report of how many bytes the reader has consumed. A report of zero bytes confirms a flush.
   taken(bytes: number): void {
     this.#ahead -= bytes;
     if (bytes === 0) this.#confirmedFlushes += 1;
@@ -81,15 +82,21 @@ export class Reply {
 
   /** Resolves when Muster has stored the chunks of a task so far. */
   async flush(): Promise<void> {
-    const number = (this.#flushes += 1);
+    this.#flushes += 1;
+    const flushNumber = this.#flushes;
     this.partValue("flush");
-    while (this.#confirmedFlushes < number && this.isOpen) await (this.#taken ??= new Deferred()).promise;
+    while (this.#confirmedFlushes < flushNumber && this.isOpen) await this.#nextAcknowledgement();
   }
 
-  /** Counts bytes as sent, and resolves when both the reader and the link can take more. */
+  #nextAcknowledgement(): Promise<void> {
+    this.#taken ??= new Deferred();
+    return this.#taken.promise;
+  }
+
+  /** Counts bytes as sent, and resolves when both the reader and the connection to Muster can accept more. */
   async pace(bytes: number): Promise<void> {
     this.#ahead += bytes;
-    while (this.#ahead >= AHEAD_MAX && this.isOpen) await (this.#taken ??= new Deferred()).promise;
+    while (this.#ahead >= AHEAD_MAX && this.isOpen) await this.#nextAcknowledgement();
     await this.#instance.services.link.room();
   }
 }

@@ -1,4 +1,4 @@
-// Trying again, with growing pauses.
+// Retries a function with exponential backoff.
 
 import { setTimeout as sleep } from "node:timers/promises";
 
@@ -22,10 +22,12 @@ export function withDefaults({
   baseDelayMs = 100,
   maxDelayMs = 3_000,
 }: RetryOptions): Required<RetryOptions> {
-  if (!Number.isInteger(maxAttempts) || maxAttempts < 1)
+  if (!Number.isInteger(maxAttempts) || maxAttempts < 1) {
     throw new RangeError("`maxAttempts` must be a positive integer");
-  if (![baseDelayMs, maxDelayMs].every((ms) => Number.isFinite(ms) && ms >= 0))
+  }
+  if (![baseDelayMs, maxDelayMs].every((ms) => Number.isFinite(ms) && ms >= 0)) {
     throw new RangeError("`baseDelayMs` and `maxDelayMs` must each be a number of milliseconds that is 0 or more");
+  }
   return { maxAttempts, baseDelayMs: Math.round(baseDelayMs), maxDelayMs: Math.round(maxDelayMs) };
 }
 

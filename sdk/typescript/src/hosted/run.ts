@@ -1,4 +1,6 @@
-// One start of an instance in this process, from `start` to `stopped`, whatever kind of class it has.
+// A run is one period in which an instance is in memory on this host, from Muster's `start` frame to the host's
+// `stopped` frame. This base class serves both agents and Durable Objects. It orders their output after their database
+// writes, and tracks when they are idle.
 
 import type { Api } from "../client/api.js";
 import { errorText, json } from "./encoding.js";
@@ -12,10 +14,10 @@ import { Database, type Dialect } from "./sql/database.js";
 
 export const SLEEP_AFTER_MS = 30_000;
 
-/** What the instances of a host share. */
+/** The objects that all instances of a host share. */
 export interface Services {
   link: Link;
-  /** Made on demand, since most hosts need only the link. */
+  /** Returns the REST client. It is created on demand, because most hosts need only the WebSocket connection. */
   api: () => Api;
   questions: Questions;
   env: object;
@@ -29,18 +31,23 @@ export abstract class Run {
   readonly className: string;
   readonly #i: number;
   readonly #dialect: Dialect;
-  /** Until all its connections and pages have come. */
+  /** Set until all the instance's connections and database pages have arrived. */
   #loading: { start: Frame<"start">; missing: number } | undefined;
   #database: Database | undefined;
-  /** Frames that wait for a change of the database, so that nobody hears of a row that a crash could take back. */
+  /**
+   * Frames that wait until the changed database pages are sent, so that no client learns of a write that a crash could
+   * undo.
+   */
   readonly #held: string[] = [];
   #outputHolds = 0;
   #hasUnconfirmedPages = false;
   #syncing: Promise<unknown> | undefined;
-  /** Work that a stop waits for. */
+  /** The number of running handlers and tracked promises, for which a stop has to wait. */
   #busy = 0;
   #keptAlive = 0;
-  /** `undefined` after any activity: the clock is read by `checkIdle`, not for each message. */
+  /**
+   * Any activity resets this to `undefined`. Only `checkIdle` reads the clock, so that messages do not pay for that.
+   */
   #quietSince: number | undefined;
   #stopDeadline: NodeJS.Timeout | undefined;
   #ended = false;
@@ -64,7 +71,7 @@ export abstract class Run {
   protected abstract handle(event: InstanceEvent): void;
   protected abstract onEnded(message: string): void;
 
-  /** The last moment to send something. */
+  /** Called before the `stopped` frame, as the last chance to send something. */
   protected beforeStopped(_isCutShort: boolean): void {}
 
   protected cancel(n: number): void {
@@ -83,17 +90,19 @@ export abstract class Run {
     return this.#busy > 0;
   }
 
-  /** False once nothing may be stored any more. */
+  /** False once the instance can no longer store anything. */
   get isAlive(): boolean {
     return !this.#ended;
   }
 
   get database(): Database {
     if (!this.isAlive) throw new Error("The agent has stopped");
-    // After all microtasks, so that the writes of one tick are stored together.
-    return (this.#database ??= new Database(this.#dialect, this.sizes.databaseBytesMax, () =>
-      queueMicrotask(() => process.nextTick(() => this.#flush())),
-    ));
+    if (this.#database) return this.#database;
+
+    // The flush runs after all microtasks, so that the writes of one tick are stored together.
+    const flushSoon = () => queueMicrotask(() => process.nextTick(() => this.#flush()));
+    this.#database = new Database(this.#dialect, this.sizes.databaseBytesMax, flushSoon);
+    return this.#database;
   }
 
   receive(frame: InstanceFrame): void {
@@ -114,9 +123,15 @@ export abstract class Run {
     }
   }
 
-  /** Counts the connections and pages that have arrived. The agent's code reads both synchronously, so it starts after the last. */
+  /**
+   * Counts the connections and database pages that have arrived. The agent's code reads both synchronously, so it
+   * starts only after the last one.
+   */
   loaded(count: number): void {
-    if (!this.#loading || (this.#loading.missing -= count) > 0) return;
+    if (!this.#loading) return;
+    this.#loading.missing -= count;
+    if (this.#loading.missing > 0) return;
+
     const { start } = this.#loading;
     this.#loading = undefined;
     void this.track(this.#start(start));
@@ -133,17 +148,19 @@ export abstract class Run {
     }
   }
 
-  /** Ends an event when `work` has settled. */
+  /** Runs `work` for an event, and ends the event's reply when it has settled. */
   protected async answer(event: InstanceEvent, work: (reply: Reply) => unknown): Promise<void> {
     const reply = new Reply(this, event.n, "c" in event ? event.c : undefined);
     this.replies.set(event.n, reply);
     this.enter();
+
     try {
       await work(reply);
       reply.done();
     } catch (error) {
       reply.fail(error);
     }
+
     this.replies.delete(event.n);
     this.leave();
   }
@@ -152,7 +169,7 @@ export abstract class Run {
     if (!this.#ended) this.#emit(json({ t: type, i: this.#i, ...fields }));
   }
 
-  /** For fields that are JSON already. */
+  /** Like `send`, for fields that are already encoded as JSON. */
   sendFields(type: string, fields: string): void {
     if (!this.#ended) this.#emit(`{"t":"${type}","i":${this.#i},${fields}}`);
     else if (type === "send" || type === "state") this.#logLoss();
@@ -190,7 +207,10 @@ export abstract class Run {
     for (const frame of this.#held.splice(0)) link.send(frame);
   }
 
-  /** Holds all output back while a change has not reached the database's file. Returns what ends that. */
+  /**
+   * Holds back all output while a change has yet to be written to the database file. Returns the function that releases
+   * it.
+   */
   holdOutput(): () => void {
     this.#outputHolds += 1;
     return () => {
@@ -199,18 +219,19 @@ export abstract class Run {
     };
   }
 
-  /** Resolves once all changes so far are stored; `undefined` if they are. */
+  /** Returns a promise that resolves once all changes so far are stored, or `undefined` if they already are. */
   sync(): Promise<unknown> | undefined {
     if (this.#hasUnsentPages || this.#hasUnconfirmedPages) {
       this.#hasUnconfirmedPages = false;
-      const syncing = (this.#syncing = this.ask({ what: "sync" }).then(() => {
+      const syncing = this.ask({ what: "sync" }).then(() => {
         if (this.#syncing === syncing) this.#syncing = undefined;
-      }));
+      });
+      this.#syncing = syncing;
     }
     return this.#syncing;
   }
 
-  /** @param overtakes Whether the question goes out before the changes that have not been sent yet. */
+  /** Sends a request to Muster. With `skipsQueue`, it goes out before database changes that have not been sent yet. */
   ask(question: Question, overtakes = false): Promise<unknown> {
     if (this.#ended) return Promise.reject(new AskError("The agent has stopped", true));
     return this.track(this.services.questions.ask(question, this.#i, overtakes ? undefined : this.#emit));
@@ -235,7 +256,7 @@ export abstract class Run {
     }
   }
 
-  /** Prevents sleep, but does not delay a host that shuts down. */
+  /** Keeps an idle instance in memory until the returned function is called. It does not delay the host's shutdown. */
   keepAlive(): () => void {
     let released = false;
     this.#keptAlive += 1;
@@ -246,8 +267,13 @@ export abstract class Run {
   }
 
   checkIdle(now: number): void {
-    if (this.#busy > 0 || this.#keptAlive > 0 || this.#loading) this.#quietSince = undefined;
-    else if (now - (this.#quietSince ??= now) >= this.sleepAfterMs) this.send("idle", {});
+    if (this.#busy > 0 || this.#keptAlive > 0 || this.#loading) {
+      this.#quietSince = undefined;
+      return;
+    }
+
+    this.#quietSince ??= now;
+    if (now - this.#quietSince >= this.sleepAfterMs) this.send("idle", {});
   }
 
   log(error: unknown): void {
@@ -260,7 +286,7 @@ export abstract class Run {
     this.#stopIfDone();
   }
 
-  /** Checks a tick later, as code that awaited the last piece of work may begin the next. */
+  /** Checks one tick later, because code that awaited the last piece of work may start more. */
   #stopIfDone(): void {
     setImmediate(() => {
       if (this.#busy === 0) this.#stopped();
@@ -275,13 +301,17 @@ export abstract class Run {
     this.end("Muster stopped the instance");
   }
 
-  /** Output may depend on them, so if there is any, the run fails. The database must be closed. */
+  /**
+   * Discards the unsent database changes. Buffered output may depend on them, so the run fails if there is any. The
+   * database must be closed.
+   */
   protected discardUnsentChanges(): void {
-    if (this.#database?.file.discardChanges() && this.#held.length > 0)
+    if (this.#database?.file.discardChanges() && this.#held.length > 0) {
       this.fail("The instance was reset, so its uncommitted storage writes and unsent messages were discarded.");
+    }
   }
 
-  /** Stops at once, without the changes and the output that have not been sent. */
+  /** Stops immediately, and discards the database changes and the output that have not been sent. */
   fail(error: unknown): void {
     this.log(error);
     this.#database?.file.takeChanges();
@@ -290,13 +320,14 @@ export abstract class Run {
     this.#stopped(true);
   }
 
-  /** Nothing that the code does from here on reaches Muster. */
+  /** Ends the run. Nothing that the instance's code does afterwards reaches Muster. */
   end(why: string): void {
     if (this.#ended) return;
     this.#ended = true;
     clearTimeout(this.#stopDeadline);
     this.#database?.close();
     this.#database = undefined;
+
     this.services.onEnded(this.#i);
     const message = `The agent has stopped: ${why}`;
     this.services.questions.abandon(this.#i, message);

@@ -1,4 +1,4 @@
-// Timers as the agent's code sees them: schedules and queue items.
+// Converts Muster's timers into the schedules and queue items that an agent's code sees.
 
 import type { TimerEntry } from "./frames.js";
 import type { RetryOptions } from "./retry.js";

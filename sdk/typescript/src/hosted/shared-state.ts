@@ -1,4 +1,5 @@
-// The state that an instance shares with its clients. The host is its only writer: a client's value is a request.
+// The state that a hosted agent instance shares with its clients. Only the host writes it, so a client's new value is a
+// request that can be rejected.
 
 import type { Connection } from "./connection.js";
 import { scopes } from "./context.js";
@@ -9,7 +10,7 @@ import type { Reply } from "./reply.js";
 const READONLY = "Connection is readonly";
 const REJECTED = "State update rejected";
 
-/** One warning will do for all instances of a class. */
+/** The classes that have been warned about. One warning is enough for all instances of a class. */
 const warnedClasses = new Set<string>();
 
 export class SharedState {
@@ -26,14 +27,16 @@ export class SharedState {
     return this.#value === undefined ? this.#instance.agent.initialState : this.#value;
   }
 
-  /** The initial state is stored when it is first seen: it may hold a time or a random id. */
+  /** Stores the initial state when it is first read, because it may contain a timestamp or a random id. */
   initialize(): void {
     if (this.#value !== undefined || this.#instance.isDestroyed) return;
     const { initialState } = this.#instance.agent;
     if (initialState === undefined) return;
+
     const { className, sizes } = this.#instance;
     const { text, value, problem } = keepShared(initialState, sizes.messageBytesMax);
-    // An error would come at every read of the state.
+
+    // This is only a warning, because an error would be thrown on every read of the state.
     if (problem && !warnedClasses.has(className)) {
       warnedClasses.add(className);
       console.warn("%s.initialState: %s", className, problem);
@@ -61,8 +64,9 @@ export class SharedState {
   #change(value: unknown, source: Connection | "server"): void {
     if (this.#instance.isDestroyed) throw new Error("The agent is destroyed");
     const verdict: unknown = this.#instance.agent.validateStateChange(value, source);
-    // Otherwise a validator that is declared `async` would let everything through.
+    // A validator that is declared `async` would otherwise accept every change.
     if (verdict instanceof Promise) throw new TypeError("validateStateChange must be synchronous");
+
     const kept = keepShared(value, this.#instance.sizes.messageBytesMax);
     if (kept.problem) throw new TypeError(kept.problem);
     this.#store(kept.text, kept.value, source);

@@ -1,4 +1,4 @@
-// The limits that are settings of Muster.
+// The size limits that Muster sends to a host when it connects.
 
 import type { Frame } from "./frames.js";
 
@@ -6,12 +6,12 @@ const MIB = 1024 * 1024;
 
 export interface Sizes {
   frameBytesMax: number;
-  /** Also of a state or a result. */
+  /** This limit also applies to a state and to a call's result. */
   messageBytesMax: number;
   databaseBytesMax: number;
 }
 
-/** An older node names only some, and has these defaults. */
+/** An older server does not send all limits, and uses these defaults. */
 export function sizesOf(welcome: Partial<Frame<"welcome">>): Sizes {
   return {
     frameBytesMax: welcome.frame_bytes_max ?? 4 * MIB,

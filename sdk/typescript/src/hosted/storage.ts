@@ -1,4 +1,5 @@
-// `ctx.storage`. All work is done at once, so no other event comes between a read and the write that follows it.
+// Implements `ctx.storage`. Every method does its work synchronously, so no other event can run between a read and the
+// following write.
 
 import { isOwnClass, isPlain } from "./clone.js";
 import type { SqlBinding, SqlCursor, SqlRow } from "./sql/cursor.js";
@@ -57,8 +58,9 @@ export class Storage {
   put(key: string | Record<string, unknown>, value?: unknown): Promise<void> {
     return promised(() => {
       if (typeof key === "object") {
-        if (!isPlain(key) && !isOwnClass(key))
+        if (!isPlain(key) && !isOwnClass(key)) {
           throw new TypeError("Call put(key, value) with a string key, or call put() with an object of entries.");
+        }
         const entries = Object.entries(key).filter(([, given]) => given !== undefined);
         return this.transactionSync(() => entries.forEach((entry) => this.kv.put(...entry)));
       }

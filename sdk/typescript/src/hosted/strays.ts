@@ -1,14 +1,16 @@
-// Exceptions that no handler catches: a timer's callback throws, a promise is not awaited. One instance's must not end all others.
+// Contains uncaught exceptions, such as those from a timer's callback or an unawaited promise, so that one instance
+// cannot end all others.
 
 import { scopes } from "./context.js";
 
-/** Node raises unhandled rejections here too, and both in the async context they came from. */
+/** Node also reports unhandled rejections here. Both kinds arrive in the async context that they came from. */
 function onUncaught(error: unknown): void {
   const instance = scopes.getStore()?.instance;
-  // Only logged: a stray exception of `onError` itself would never end.
+  // The error is only logged. Passing it to `onError` could loop forever if that hook causes another uncaught
+  // exception.
   if (instance) return instance.log(error);
   console.error(error);
-  // Not an agent's: the process fares as it would without this listener.
+  // The error did not come from an agent, so the process exits as it would without this listener.
   if (process.listenerCount("uncaughtException") === 1) process.exit(1);
 }
 

@@ -1,4 +1,5 @@
-// Carries the attempt of a hosted agent's task: output and end on the host's link, and steps and waits by REST.
+// Sends the output and outcome of a hosted agent's task over the host's WebSocket connection, and its step records and
+// waits by REST.
 
 import { randomUUID } from "node:crypto";
 import { TASK_SLOTS } from "./classes.js";
@@ -14,23 +15,28 @@ import { Retry } from "../worker/errors.js";
 import { reasonOfStatus, type StopReason } from "../worker/stop-reason.js";
 import { type Action, sendByRest, type Transport } from "../worker/transport.js";
 
-/** Within the link's limit for a value. */
+/** Larger chunks go by REST, to stay within the connection's size limit for a value. */
 const PART_BYTES_MAX = 512 * 1024;
 const UPGRADE_POLL_MS = 2_000;
-/** How long the interruption of a handler may wait for its reason. */
+/** How long the interruption of a handler may be delayed to fetch its reason. */
 const REASON_MS = 2_000;
 
-/** The connections whose server has step records. It keeps them, since an older node cannot join again. */
+/**
+ * The REST clients whose server supports step records. That is permanent, because an older node cannot rejoin the
+ * cluster.
+ */
 const upgraded = new WeakSet<Api>();
 
-/** An older node would drop the records without a word, so the host asks first. */
+/** Waits until the server supports step records. An older node would silently drop them. */
 export async function awaitRecords(api: Api, task: string): Promise<void> {
   for (let asked = 0; !upgraded.has(api); asked += 1) {
-    if (asked === 1)
+    if (asked === 1) {
       warn(
         "Waiting until all nodes of Muster are upgraded. This library needs step records, which older nodes do not " +
           "support.",
       );
+    }
+
     if (asked > 0) await sleep(UPGRADE_POLL_MS);
     try {
       await api.request("GET", `${pathOf("tasks", task)}/records?waiting=true`);
@@ -63,7 +69,10 @@ export class TaskTransport implements Transport {
     return isStopping || attempts.size >= (hosted.options.taskSlots ?? TASK_SLOTS);
   }
 
-  /** The link does not say why it has cancelled a task's event, so the reason is read from the task. */
+  /**
+   * Interrupts the attempt. Muster does not say why it has cancelled a task's event, so the reason is read from the
+   * task.
+   */
   onCancel(attempt: Attempt): void {
     const { hasEnded, isStopping } = this.#instance;
     const interrupt = (reason: StopReason): void => attempt.interrupt(reason, { isLost: true });
@@ -85,14 +94,16 @@ export class TaskTransport implements Transport {
     if (action === "fail" && payload.retry && !payload.exhausted && !(this.#failure instanceof Retry)) {
       const { step } = (payload.error as { details: Fields }).details;
       if (!step) return reply.fail(this.#failure);
-      // As the link would fail it, but with the step's name.
+      // This is the error that Muster would store for a failed reply, with the step's name added.
       const error = { type: "failed", message: errorText(this.#failure), details: { step } };
       return this.#sendByRest(action, { ...payload, error, retry: undefined });
     }
+
     this.#hasRecords ||= Array.isArray(payload.records) && payload.records.length > 0;
-    // A host that only sends chunks needs no REST, so a log is kept only beside records.
+    // A host that only sends chunks must not need REST, so log lines are stored only for a task that has records.
     if (payload.logs && !this.#hasRecords) return;
     if (payload.records) await awaitRecords(this.api, String(payload.task_id));
+
     if (action === "stream_chunk" && !payload.records) {
       const { content, kind, metadata, part } = payload;
       const bytes = Buffer.byteLength(stringify("The chunk", { content, kind, metadata, part }));
@@ -101,15 +112,19 @@ export class TaskTransport implements Transport {
         return reply.pace(bytes);
       }
     }
+
     await this.#sendByRest(action, payload);
   }
 
   async #sendByRest(action: Action, payload: Fields): Promise<void> {
-    // The request must overtake neither earlier chunks nor changes of the instance's state, which the link stores first.
+    // The request must not overtake earlier chunks or state changes, which go over the WebSocket connection.
     await this.#reply.flush();
-    // Until the handler is interrupted, it must not take this commit for stored and start its next step.
+    // The reply was cancelled. Wait for the interruption, so that the handler does not treat this commit as stored and
+    // start its next step.
     if (!this.#reply.isOpen) return this.#interrupting;
-    // The runs of a task that names its provider share one attempt, and so would share their keys.
+
+    // The key is random, because all runs of a task that was sent directly to the agent share one attempt, and would
+    // reuse the same keys.
     await sendByRest(this.api, action, {
       ...payload,
       idempotency_key: action === "stream_chunk" ? randomUUID() : undefined,

@@ -1,4 +1,5 @@
-// The timers of an instance. Muster keeps and fires them; a mirror here lets the code read them synchronously.
+// The timers behind a hosted agent's schedules and queue. Muster stores and fires them, and this local copy lets the
+// agent's code read them synchronously.
 
 import { requireMethod } from "./callable.js";
 import { stringify } from "./encoding.js";
@@ -13,7 +14,10 @@ const runOf = ({ id, at }: TimerEntry) => `${at} ${id}`;
 export class Timers {
   readonly #instance: Instance;
   readonly #entries = new Map<string, TimerEntry>();
-  /** Runs that ended during the current change: a timer that is due at once may overtake the answer that announces it. */
+  /**
+   * The timer runs that ended during the current change. A timer that is due immediately may fire before the response
+   * that announces it.
+   */
   readonly #finished = new Set<string>();
   #changing = false;
   #lastChange: Promise<unknown> | undefined;
@@ -23,7 +27,9 @@ export class Timers {
   }
 
   async load(): Promise<void> {
-    for (let skip = 0, more = true; more; ) {
+    let skip = 0;
+    let more = true;
+    while (more) {
       const page = (await this.#instance.ask({ what: "schedules", skip })) as { list: TimerEntry[]; more: boolean };
       for (const entry of page.list) this.#entries.set(entry.id, entry);
       skip += page.list.length;
@@ -31,14 +37,14 @@ export class Timers {
     }
   }
 
-  /** In the order in which they run. */
+  /** Returns the timers in the order in which they will run. */
   list(kind: "schedule" | "queue"): TimerEntry[] {
     return [...this.#entries.values()]
       .filter(({ queue = false }) => queue === (kind === "queue"))
       .sort((a, b) => a.at - b.at);
   }
 
-  /** Resolves when the mirror has all changes made so far, awaited or not. */
+  /** Resolves when the local copy reflects all changes so far, including those that were not awaited. */
   async settled(): Promise<void> {
     await this.#lastChange;
   }
@@ -62,6 +68,7 @@ export class Timers {
       pause_ms: baseDelayMs,
       pause_max_ms: maxDelayMs,
     };
+
     return this.#change<TimerEntry>(question, (entry) => {
       if (!this.#finished.has(runOf(entry))) this.#entries.set(entry.id, entry);
     });
@@ -80,9 +87,12 @@ export class Timers {
     return cancelled.filter(Boolean).length;
   }
 
-  /** One at a time: the mirror sees changes in the store's order, and a long loop does not use up the host's open questions. */
+  /**
+   * Makes changes one at a time. The local copy then sees them in the server's order, and a long loop cannot exhaust
+   * the host's limit on open requests.
+   */
   #change<T>(question: Question, apply: (answer: T) => void): Promise<T> {
-    // The code may alter its payload while this waits.
+    // The request is copied, because the agent's code may modify the payload while the request waits.
     const copy = JSON.parse(stringify("The timer", question)) as Question;
     const run = async () => {
       if (!this.#instance.isAlive) throw new Error("The agent has stopped");
@@ -96,6 +106,7 @@ export class Timers {
         this.#finished.clear();
       }
     };
+
     const change = this.#lastChange ? this.#lastChange.then(run) : run();
     const last = Promise.allSettled([change]).then(() => {
       if (this.#lastChange === last) this.#lastChange = undefined;
@@ -123,7 +134,7 @@ export class Timers {
     }
   }
 
-  /** The method may have cancelled or replaced its own timer. */
+  /** Updates the local copy after a run, unless the method has cancelled or replaced its own timer. */
   #finish({ entry, next_at: nextAt }: Frame<"timer">): void {
     const current = this.#entries.get(entry.id);
     if (nextAt !== undefined) {

@@ -1,4 +1,5 @@
-// Connections from this host to instances of its classes, through its link.
+// A tunnel is a connection from this host to a Durable Object instance on any host. Its messages travel over the host's
+// connection to Muster.
 
 import { Deferred } from "../deferred.js";
 import { decodeBytes, json, messageField } from "./encoding.js";
@@ -7,7 +8,7 @@ import type { Link } from "./link.js";
 
 export type Message = string | ArrayBuffer;
 
-/** One direction of a connection. Either method may return a promise that settles when the receiver can take more. */
+/** One direction of a connection. Either method may return a promise that settles when the receiver can accept more. */
 export interface Sink {
   send(message: Message): unknown;
   close(code: number, reason: string): unknown;
@@ -19,9 +20,9 @@ export const TUNNEL_URL = "muster:tunnel";
 export const RESTART = 1012;
 export const RESTART_REASON = "The Durable Object was restarted";
 
-/** How much a tunnel sends before it asks Muster for room. */
+/** How much a tunnel sends before it waits for Muster to confirm that it may continue. */
 const WINDOW = 1024 * 1024;
-/** What a message counts beyond its length. */
+/** The overhead that each message counts against the window, in addition to its length. */
 const MESSAGE_WEIGHT = 1_024;
 
 class Tunnel implements Sink {
@@ -30,7 +31,7 @@ class Tunnel implements Sink {
   readonly #onClosed: () => void;
   readonly #unsent: (() => void)[] = [];
   #sent = 0;
-  /** While it waits for room. */
+  /** Set while the tunnel waits for Muster's confirmation. */
   #drained: Deferred | undefined;
   #isClosed = false;
 
@@ -49,12 +50,16 @@ class Tunnel implements Sink {
     const frame = this.#link.checked(
       `{"t":"tunnel_send","s":${this.#s},${messageField(message, this.#link.sizes.messageBytesMax)}}`,
     );
+
     this.#inOrder(() => {
       this.#link.send(frame);
-      if ((this.#sent += frame.length + MESSAGE_WEIGHT) < WINDOW) return;
+      this.#sent += frame.length + MESSAGE_WEIGHT;
+      if (this.#sent < WINDOW) return;
+
       this.#drained ??= new Deferred();
       this.#link.send(json({ t: "tunnel_wait", s: this.#s }));
     });
+
     return this.#drained?.promise;
   }
 
@@ -99,9 +104,10 @@ export class Tunnels {
     return this.#link.sizes.messageBytesMax;
   }
 
-  /** `receiver` is closed once, also when this side closes. */
+  /** Opens a tunnel. `receiver.close` is called exactly once, even if this side closes the tunnel. */
   open(to: { class: string; name: string; id: string }, receiver: Sink): Sink {
-    const s = (this.#count += 1);
+    this.#count += 1;
+    const s = this.#count;
     const tunnel = new Tunnel(this.#link, s, receiver, () => this.#open.delete(s));
     this.#open.set(s, tunnel);
     this.#link.send(json({ t: "tunnel_open", s, ...to }));

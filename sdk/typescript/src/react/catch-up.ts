@@ -1,4 +1,5 @@
-// Brings a chat up to date: at its start, after a lost connection, and when the conversation's events tell of a change.
+// Keeps a `useChat` chat in sync with the server. It reloads the messages at the start, after a lost connection, and
+// when the conversation's events report a change.
 
 import type { ChatStatus, UIMessage } from "ai";
 import { pathOf } from "../client/api.js";
@@ -10,9 +11,9 @@ import { interrupted } from "./responses.js";
 import { showsSameQuestions } from "./tool-calls.js";
 import type { UserClient } from "./user-client.js";
 
-/** Before an answer or the events are joined again. */
+/** The delay before reconnecting to an answer's stream or to the conversation's events. */
 const RECONNECT_MS = 500;
-/** Longer than `useChat` usually holds back a render. */
+/** Longer than `useChat` usually delays a render. */
 const RENDER_MS = 100;
 
 /** The fields and methods that `useLiveChat` needs from the AI SDK's `useChat` hook to keep a chat up to date. */
@@ -29,12 +30,15 @@ export class CatchUp<Message extends UIMessage> {
   readonly #client: UserClient;
   readonly #name: string;
   readonly #path: string;
-  /** As it was last rendered. */
+  /** The chat as it was last rendered. */
   #chat: Chat<Message> | undefined;
   #isBehind = false;
-  /** Whether the newest turn may be open without an event having said so. */
+  /** Whether the newest turn may be open although no event has reported it. */
   #mayHaveMissed = false;
-  /** By their last events: the turns that are open, and the newest if it has failed. Only its stream has the error. */
+  /**
+   * The open turns according to the latest events, and the newest turn if it has failed, because only its stream has
+   * the error.
+   */
   readonly #turns = new Map<string, Turn>();
   #wake = (): void => {};
 
@@ -45,18 +49,21 @@ export class CatchUp<Message extends UIMessage> {
     this.#path = path;
   }
 
-  /** Takes the chat of each render. */
+  /** Receives the current chat after each render. */
   see(chat: Chat<Message>): void {
     const error = chat.error === this.#chat?.error ? undefined : chat.error;
     this.#chat = chat;
-    if (error && sendErrors.has(error)) this.reload();
-    else if (error instanceof Unavailable)
+    if (error && sendErrors.has(error)) {
+      this.reload();
+    } else if (error instanceof Unavailable) {
       setTimeout(this.reload, RECONNECT_MS + Number(error.details.retry_after_ms ?? 0));
+    }
     this.#wake();
   }
 
   readonly reload = (): void => {
-    this.#isBehind = this.#mayHaveMissed = true;
+    this.#isBehind = true;
+    this.#mayHaveMissed = true;
     this.#wake();
   };
 
@@ -67,9 +74,11 @@ export class CatchUp<Message extends UIMessage> {
       const status = events.error ? events : history;
       update(status ?? { ...LOADED, isLoading: true });
     };
+
     signal.addEventListener("abort", () => this.#wake());
     const report = (events: LiveStatus): void => show({ events });
     whileVisible(signal, (visible) => repeat(visible, report, () => this.#listen(visible, report)));
+
     await repeat(
       signal,
       (history) => show({ history }),
@@ -81,7 +90,7 @@ export class CatchUp<Message extends UIMessage> {
     );
   }
 
-  /** A message that Muster has not taken stays on the page with its error, until the person acts. */
+  /** A message that Muster has not accepted stays on the page with its error until the user acts. */
   get #hasUnsent(): boolean {
     const error = this.#chat?.error;
     return error !== undefined && sendErrors.has(error);
@@ -95,27 +104,32 @@ export class CatchUp<Message extends UIMessage> {
     const path = `${pathOf("conversations", this.#name)}/events`;
     const exchange = await this.#client.open(path, { accept: "text/event-stream", signal });
     let isOpen = false;
+
     for await (const events of exchange?.events() ?? []) {
       if (events.some(({ name }) => name === "stream.interrupted")) throw interrupted();
-      // The history is loaded only now, so that no change falls between it and the events.
+      // The history is loaded only after the event stream is open, so that no change is missed in between.
       if (!isOpen) {
         isOpen = true;
         this.#turns.clear();
         report(LOADED);
         this.reload();
       }
+
       for (const { name, data } of events) {
         if (name === "conversation.turn") this.#note(JSON.parse(data) as Turn);
         else this.#isBehind = true;
       }
       this.#wake();
     }
+
     await pause(RECONNECT_MS, signal);
     return false;
   }
 
   #note(turn: Turn): void {
-    for (const { id, status } of this.#turns.values()) if (status === "failed") this.#turns.delete(id);
+    for (const { id, status } of this.#turns.values()) {
+      if (status === "failed") this.#turns.delete(id);
+    }
     if (turn.status === "completed" || turn.status === "cancelled") this.#turns.delete(turn.id);
     else this.#turns.set(turn.id, turn);
     this.#isBehind = true;
@@ -123,19 +137,22 @@ export class CatchUp<Message extends UIMessage> {
 
   async #load(signal: AbortSignal, onLoaded: () => void): Promise<void> {
     const chat = this.#chat as Chat<Message>;
-    // Joining an answer shows it again from its start, so one that had ended before this request is not joined.
+    // Resuming a stream shows the answer again from its start, so an answer that had already ended is not resumed.
     const mustJoin = this.#mayHaveMissed || this.#turns.size > 0;
-    this.#isBehind = this.#mayHaveMissed = false;
+    this.#isBehind = false;
+    this.#mayHaveMissed = false;
+
     let isDone = false;
     try {
       const stored = await this.#client.json<Message[]>(`${this.#path}/messages`, { signal });
       const isWaiting = this.#isWaiting(chat, stored);
       chat.setMessages((shown) => {
-        // The person may have sent or answered something meanwhile.
+        // The user may have sent a message or answered a question meanwhile.
         isDone = this.#isIdle && shown.at(-1) === chat.messages.at(-1);
         if (!isDone) return shown;
         return isWaiting ? [...stored.slice(0, -1), ...shown.slice(-1)] : stored;
       });
+
       if (!isDone) return await pause(RENDER_MS, signal);
       onLoaded();
       if (!mustJoin) chat.clearError();
@@ -146,9 +163,13 @@ export class CatchUp<Message extends UIMessage> {
     }
   }
 
-  /** Whether the page already shows what the last turn waits for. Joining it would run the page's tools again. */
+  /**
+   * Whether the page already shows the questions that the last turn waits for. Resuming its stream would run the page's
+   * tools again.
+   */
   #isWaiting({ status, messages }: Chat<Message>, stored: Message[]): boolean {
-    const [shown, last] = [messages.at(-1), stored.at(-1)];
+    const shown = messages.at(-1);
+    const last = stored.at(-1);
     if (status !== "ready" || !shown || !last || !this.#turns.get(last.id)?.questions.length) return false;
     return showsSameQuestions(shown, last);
   }

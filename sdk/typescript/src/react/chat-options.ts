@@ -1,4 +1,4 @@
-// The options that point the AI SDK's `useChat` at Muster's door.
+// The options that connect the AI SDK's `useChat` to Muster's AI SDK endpoint.
 
 import type { ChatTransport, UIMessage, UIMessageChunk } from "ai";
 import { InvalidRequest } from "../client/errors.js";
@@ -25,12 +25,12 @@ export interface ChatOptions<Message extends UIMessage = UIMessage> {
   sendAutomaticallyWhen: (chat: { messages: UIMessage[] }) => boolean;
 }
 
-/** The errors of requests that Muster has not taken, as opposed to those of answers. @internal */
+/** The errors of requests that Muster has not accepted, as opposed to errors in an answer. @internal */
 export const sendErrors = new WeakSet<Error>();
 
 /**
- * `useChat` starts over only when its id changes, and gives an earlier chat's late request to the newest transport. So
- * the id holds all that a request depends on. @internal
+ * Parses a chat's id. The id contains everything that a request depends on, because `useChat` resets only when its id
+ * changes, and passes an earlier chat's late request to the newest transport. @internal
  */
 export function addressOf(client: UserClient, chatId: string): ChatAddress & { door: string; path: string } {
   const [number, target, id] = chatId.split("/");
@@ -41,6 +41,7 @@ export function addressOf(client: UserClient, chatId: string): ChatAddress & { d
       "invalid_payload",
     );
   }
+
   const door = `/ai-sdk/${target}`;
   return { target: decodeURIComponent(target), id: decodeURIComponent(id), door, path: `${door}/${id}` };
 }
@@ -90,10 +91,13 @@ function transportOf<Message extends UIMessage>(client: UserClient): ChatTranspo
     resumeStreamIsReplay: true,
 
     async sendMessages({ chatId, messages, trigger, messageId, body: fields, abortSignal: signal }) {
-      // The history is on the server. The door reads the last two messages, or an earlier one that has answers.
+      // The server has the history. It needs only the last two messages, or everything from an earlier message that has
+      // answers.
       const named = messages.findIndex(({ id }) => id === messageId);
       const sent = messages.slice(named < 0 ? -2 : Math.min(named - messages.length, -2));
-      // A new message's id is its turn's key, and the first answer counts. Regenerating or editing twice makes two turns.
+
+      // A retry is safe for a new message, whose id is the turn's idempotency key, and for answers, of which only the
+      // first counts. Regenerating or editing twice would create two turns.
       const isSafeToRepeat = trigger === "submit-message" && messages[named]?.role !== "user";
       try {
         const { door, id } = addressOf(client, chatId);

@@ -1,4 +1,5 @@
-// Adds to `useChat` what it leaves to the page: the history, catching up, a stop that reaches the worker, and uploads.
+// Adds the features that `useChat` lacks: loading the history, staying in sync, stopping the worker, and uploading
+// files.
 
 import type { AbstractChat, ChatRequestOptions, FileUIPart, UIMessage } from "ai";
 import { useCallback, useEffect, useMemo, useState } from "react";
@@ -53,7 +54,7 @@ type Actions<Message extends UIMessage> = Pick<LiveChat<Message>, "sendMessage" 
 
 interface ActionState {
   uploads: number;
-  /** Of an upload or a stop. */
+  /** The error of an upload or a stop request. */
   error: Error | undefined;
 }
 
@@ -70,24 +71,29 @@ function actionsOf<Message extends UIMessage>(
     try {
       return await Promise.all(files.map(async (file) => ("url" in file ? file : client.upload(file))));
     } catch (error) {
-      return void show(error);
+      show(error);
+      return undefined;
     } finally {
       change(({ uploads }) => ({ uploads: uploads - 1 }));
     }
   };
+
   return {
     async sendMessage(message, options) {
       show(undefined);
       const stopsBefore = stops;
       let sent = message as Parameters<typeof chat.sendMessage>[0];
-      // Copied at once, since resetting a form empties its `FileList`.
+
+      // The list is copied immediately, because resetting a form empties its `FileList`.
       const chosen = Array.from((message?.files ?? []) as ArrayLike<Blob | FileUIPart>);
       if (chosen.length > 0) {
         const files = await upload(chosen);
         if (!files || stops !== stopsBefore) return;
         sent = { ...message, files } as typeof sent;
       }
-      // `useChat` reads one response at a time. The door decides what becomes of a running turn.
+
+      // `useChat` reads only one response at a time. This stops only the reading, and the server decides what happens
+      // to a running turn.
       await chat.stop();
       await chat.sendMessage(sent, options);
     },
@@ -116,12 +122,14 @@ function withSteer<Message extends UIMessage>(
   chatId: string,
   actions: Actions<Message>,
 ): Actions<Message> & Pick<LiveChat<Message>, "steer"> {
-  // Each call waits until Muster has the messages before it. Otherwise it could overtake one, or miss its turn and stop that.
+  // Each call waits until Muster has accepted the earlier messages. Otherwise it could overtake one, or miss the turn
+  // that one starts and then interrupt that turn.
   let earlier: Promise<unknown> = Promise.resolve();
   function tracked(answered: Promise<void>): Promise<void> {
     earlier = Promise.all([earlier, whenPosted(chatId, answered)]);
     return answered;
   }
+
   function steer(text: string): Promise<string | undefined> {
     const sent = earlier.then(async () => {
       const id = await steerRunningTurn(client, addressOf(client, chatId).id, text);
@@ -131,6 +139,7 @@ function withSteer<Message extends UIMessage>(
     earlier = sent.catch(() => {});
     return sent;
   }
+
   return {
     ...actions,
     steer,
@@ -159,6 +168,7 @@ export function useLiveChat<Message extends UIMessage, Helpers>(
   const idle = { catchUp, uploads: 0, error: undefined };
   const [own, setOwn] = useState<ActionState & { catchUp: unknown }>(idle);
   if (own.catchUp !== catchUp) setOwn(idle);
+
   const actions = useMemo(() => {
     const basic = actionsOf(client, { id, sendMessage, regenerate, stop, clearError }, catchUp, (changed) =>
       setOwn((last) => (last.catchUp === catchUp ? { ...last, ...changed(last) } : last)),
@@ -167,7 +177,7 @@ export function useLiveChat<Message extends UIMessage, Helpers>(
   }, [client, id, sendMessage, regenerate, stop, clearError, catchUp]);
 
   const isCut = chat.error instanceof Unavailable && !sendErrors.has(chat.error);
-  // A lost answer says less than the reason why it cannot be joined again.
+  // After a lost connection, the reason why reconnecting fails is more useful than the original error.
   const failure = own.error ?? (isCut ? undefined : chat.error);
   return {
     ...chat,

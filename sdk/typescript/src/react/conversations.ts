@@ -1,4 +1,4 @@
-// The user's conversations, kept up to date by a request that waits for their next change.
+// Lists the user's conversations, and keeps the list up to date with long polling.
 
 import { useCallback, useMemo, useState } from "react";
 import { pathOf } from "../client/api.js";
@@ -10,9 +10,9 @@ import { patiently, type UserClient } from "./user-client.js";
 const PAGE_ITEMS = 20;
 const REQUEST_ITEMS_MAX = 100;
 const WAIT_MS = 25_000;
-/** For a node that cannot wait, and a window that may not. */
+/** The polling interval if the server does not support long polling, or another window is already using it. */
 const POLL_MS = 3_000;
-/** Between two requests, and so also between the keys of a search. */
+/** The minimum time between two requests. It also debounces typing in a search. */
 const GAP_MS = 200;
 
 /** The result of `useConversations`. */
@@ -33,14 +33,14 @@ export interface Conversations extends LiveStatus {
 
 interface Query {
   search: string;
-  /** How many are wanted. */
+  /** How many conversations to load. */
   count: number;
 }
 
 interface State extends LiveStatus {
   conversations: ConversationView[];
   hasMore: boolean;
-  /** What the last answer or error was for. */
+  /** The query that the last response or error belongs to. */
   query: Query | undefined;
 }
 
@@ -55,14 +55,17 @@ interface Locks {
 
 const INITIAL: State = { ...LOADING, conversations: [], hasMore: false, query: undefined };
 
-/** Without TLS a browser speaks HTTP/1.1, with six connections for all its windows. So only one list waits there. */
+/**
+ * Lets only one list per browser use long polling if the server has no TLS. The browser then uses HTTP/1.1, with six
+ * connections for all its windows.
+ */
 function inTurn<T>({ url }: UserClient, request: (mayWait: boolean) => Promise<T>): Promise<T> {
   const locks = (globalThis as { navigator?: { locks?: Locks } }).navigator?.locks;
   if (!locks || url.startsWith("https:")) return request(true);
   return locks.request(`muster conversations ${url}`, { ifAvailable: true }, (lock) => request(lock !== null));
 }
 
-/** Reads the list, with a revision only once that has changed. Returns the next revision. */
+/** Reads the list. If `after` is a revision, it first waits for that revision to change. Returns the new revision. */
 async function read(
   client: UserClient,
   query: Query,
@@ -75,15 +78,18 @@ async function read(
     const params = { ...(search && { search }), limit: String(Math.min(count, REQUEST_ITEMS_MAX)), ...more };
     return client.json(`/api/v1/conversations?${new URLSearchParams(params).toString()}`, { signal });
   };
+
   const first = await (after === undefined
     ? get()
     : inTurn(client, (mayWait) =>
         mayWait ? get({ wait_ms: String(WAIT_MS), after }) : pause(POLL_MS, signal).then(() => get()),
       ));
+
   const revision = first.meta?.revision;
-  // A revision covers only the items of its own answer.
+  // A revision covers only the first page, so a longer list is always read again.
   if (revision !== undefined && revision === after && count <= REQUEST_ITEMS_MAX) return revision;
-  // A conversation that moves between two requests may be in both answers.
+
+  // A conversation that moves between two requests may be on both pages.
   const found = new Map(first.data.map((conversation) => [conversation.id, conversation]));
   let cursor = first.meta?.pagination?.cursor;
   while (cursor && found.size < count) {
@@ -91,7 +97,8 @@ async function read(
     for (const conversation of data) found.set(conversation.id, conversation);
     cursor = meta?.pagination?.cursor;
   }
-  // A node without revisions ignores the search too.
+
+  // A server that has no revisions also ignores `search`, so the list is filtered here.
   const words = revision === undefined ? search.toLowerCase().split(/\s+/) : [];
   const matches = ({ title }: ConversationView): boolean => words.every((word) => title.toLowerCase().includes(word));
   update({ ...LOADED, conversations: [...found.values()].filter(matches), hasMore: Boolean(cursor), query });
@@ -106,6 +113,7 @@ async function follow(client: UserClient, query: Query, signal: AbortSignal, upd
     revision = undefined;
     update({ ...status, query });
   };
+
   await repeat(signal, report, async () => {
     revision = await read(client, query, revision, signal, update);
     await pause(revision === undefined ? POLL_MS : GAP_MS, signal);
@@ -122,16 +130,18 @@ export function useConversations(client: UserClient, options: { search?: string 
   const [wanted, setWanted] = useState<Query>({ search, count: PAGE_ITEMS });
   if (wanted.search !== search) setWanted({ search, count: PAGE_ITEMS });
   const [ownChanges, setOwnChanges] = useState(0);
+
   const { query, ...state } = useLive(
     client,
     INITIAL,
     useCallback(
       (signal: AbortSignal, update: Update<State>) =>
         whileVisible(signal, (visible) => follow(client, wanted, visible, update)),
-      // After its own change the list is read at once, also where it is only polled.
+      // `ownChanges` reloads the list immediately after a rename or deletion, even if the list is only polled.
       [client, wanted, ownChanges],
     ),
   );
+
   const actions = useMemo(() => {
     const change = async (name: string, method: string, body: object = {}): Promise<void> => {
       try {
@@ -141,11 +151,13 @@ export function useConversations(client: UserClient, options: { search?: string 
       }
       setOwnChanges((count) => count + 1);
     };
+
     return {
       rename: (name: string, title: string) => change(name, "PATCH", { title }),
       remove: (name: string) => change(name, "DELETE"),
     };
   }, [client]);
+
   const isLoading = state.isLoading || query !== wanted;
   const mayGrow = state.hasMore && !isLoading;
   const loadMore = useCallback(() => {

@@ -1,4 +1,4 @@
-// An address at which a page can show a stored file.
+// Provides a signed URL at which a page can show a stored file, and renews it before it expires.
 
 import { useCallback } from "react";
 import { pathOf } from "../client/api.js";
@@ -34,6 +34,7 @@ export function useFileUrl(client: UserClient, url: string): FileUrl {
     },
     [client, id],
   );
+
   const signed = useLive<FileUrl>(follow, { ...LOADING, url: undefined }, follow);
   return id === undefined ? { ...LOADED, url } : signed;
 }

@@ -1,4 +1,4 @@
-// Joins a stream's chunks into whole parts, as the server does for a history.
+// Merges a stream's chunks into complete parts, as the server does for a history.
 
 import { type Fields, isFields, type Part } from "../client/values.js";
 
@@ -6,7 +6,7 @@ export interface Chunk {
   seq: number;
   content: string;
   part?: Part;
-  /** The chunks after `keep_seq` are taken back. */
+  /** If true, the chunks after `keep_seq` are retracted. */
   restart?: boolean;
   keep_seq?: number;
 }
@@ -28,18 +28,19 @@ function extended(earlier: Part, later: Part): Part {
 }
 
 export class Fold {
-  /** A part that grows is replaced, so that a component can tell by its identity. */
+  /** A part that grows is replaced with a new object, so that React components can detect the change. */
   parts: Part[] = [];
   lastSeq = 0;
-  /** What the parts are made of, from which a restart makes them again. */
+  /** The unmerged pieces, from which the parts are rebuilt after a restart. */
   #pieces: Part[] = [];
-  /** The place of the newest part of each type and id. */
+  /** The index of the newest part with each type and id. */
   readonly #places = new Map<string, number>();
 
   add({ seq, content, part, restart, keep_seq = 0 }: Chunk): void {
     if (seq <= this.lastSeq) return;
     this.lastSeq = seq;
     if (restart) this.#restart(keep_seq);
+
     const piece = { type: "text", ...part, seq } as Part;
     if (piece.type === "text") piece.text = content;
     const isEmpty = !part && content === "";
@@ -58,10 +59,12 @@ export class Fold {
   #insert(piece: Part): void {
     const { type, id, name, parent } = piece;
     const identity = id === undefined ? undefined : JSON.stringify([type, id, type === "data" && name]);
+
     const last = this.parts.at(-1);
     const followsItsSort = (type === "text" || type === "reasoning") && last?.type === type && last.parent === parent;
     const unnamedPlace = followsItsSort ? this.parts.length - 1 : undefined;
     const place = identity === undefined ? unnamedPlace : this.#places.get(identity);
+
     const earlier = place === undefined ? undefined : this.parts[place];
     if (place !== undefined && earlier && !earlier.done) {
       this.parts[place] = extended(earlier, piece);

@@ -1,10 +1,12 @@
-// What the hooks share: state that a loop keeps up to date while a component is mounted.
+// Helpers for the hooks, which all keep their state up to date with a loop that runs while the component is mounted.
 
 import { useEffect, useState } from "react";
 import { backOff } from "../client/api.js";
 import { Unavailable } from "../client/errors.js";
 
-/** A refusal may end too, as when the user signs in again. */
+/**
+ * Even a permanent error is retried after this long, because it may go away, for example when the user signs in again.
+ */
 const AFTER_REFUSAL_MS = 60_000;
 
 /** The connection status that every hook returns. */
@@ -32,7 +34,7 @@ export function statusAfter(error: unknown): LiveStatus {
 export type Update<State> = (changes: Partial<State>) => void;
 export type Follow<State> = (signal: AbortSignal, update: Update<State>) => unknown;
 
-/** Runs `follow` while mounted. The state belongs to `subject`: no render with another subject sees it. */
+/** Runs `follow` while the component is mounted. The state belongs to `subject`, and is reset when that changes. */
 export function useLive<State>(subject: unknown, initial: State, follow: Follow<State>): State {
   const [held, setHeld] = useState({ subject, state: initial });
   if (held.subject !== subject) setHeld({ subject, state: initial });
@@ -47,10 +49,11 @@ export function useLive<State>(subject: unknown, initial: State, follow: Follow<
     });
     return () => mounted.abort();
   }, [subject, follow]);
+
   return held.subject === subject ? held.state : initial;
 }
 
-/** Ends early, and without an error, if the signal aborts. */
+/** Waits for a time. It resolves early, without an error, if the signal aborts. */
 export function pause(ms: number, signal: AbortSignal): Promise<void> {
   return new Promise((resolve) => {
     const end = (): void => {
@@ -69,21 +72,27 @@ export async function repeat(
   report: (status: LiveStatus) => void,
   attempt: () => Promise<boolean>,
 ): Promise<void> {
-  for (let failures = 0; !signal.aborted; ) {
+  let failures = 0;
+  while (!signal.aborted) {
     try {
       if (await attempt()) return;
       failures = 0;
     } catch (error) {
       if (signal.aborted) return;
       report(statusAfter(error));
-      await (error instanceof Unavailable ? backOff((failures += 1), error) : pause(AFTER_REFUSAL_MS, signal));
+      if (error instanceof Unavailable) {
+        failures += 1;
+        await backOff(failures, error);
+      } else {
+        await pause(AFTER_REFUSAL_MS, signal);
+      }
     }
   }
 }
 
 /**
- * Runs `work` whenever the page is visible. Over HTTP/1.1 a browser has six connections to a host for all its tabs, which
- * those in the background must not use up.
+ * Runs `work` whenever the page is visible. Over HTTP/1.1, a browser has six connections per host for all its tabs, and
+ * background tabs must not use them up.
  */
 export function whileVisible(signal: AbortSignal, work: (signal: AbortSignal) => Promise<void>): void {
   const { document } = globalThis as { document?: EventTarget & { visibilityState: string } };
@@ -98,6 +107,7 @@ export function whileVisible(signal: AbortSignal, work: (signal: AbortSignal) =>
       void work(visible.signal);
     }
   };
+
   document?.addEventListener("visibilitychange", adjust);
   signal.addEventListener("abort", adjust);
   adjust();

@@ -1,4 +1,4 @@
-// What is known of a task and its descendants, from the chunks of their streams.
+// Builds the progress of a task and its descendants from the chunks of their streams.
 
 import { TaskFailed } from "../client/errors.js";
 import { type Json, type Part, type Question, type TaskStatus, textOf } from "../client/values.js";
@@ -34,7 +34,7 @@ export interface ChildProgress extends TaskProgress {
   name: string;
 }
 
-/** A stream's chunks as JSON. */
+/** The JSON response to a read of a task's stream. */
 export interface Reading {
   chunks: Chunk[];
   status: TaskStatus;
@@ -58,19 +58,25 @@ function openQuestions(parts: Part[]): Question[] {
 
 export class Progress {
   readonly id: string;
-  /** Whether all of it has been read. */
+  /** Whether the stream has been read to its end. */
   isComplete = false;
   isTruncated = false;
-  /** Set if the task has continued after a restore. The server needs it to resume the stream. */
+  /**
+   * Set if the task has continued after the server was restored from a backup. The server needs it to resume the
+   * stream.
+   */
   generation: number | undefined;
   #fold = new Fold();
   #status: TaskStatus = "pending";
   #result: unknown;
   #failure: TaskFailed | undefined;
-  /** In place of a stream that has expired. */
+  /** The parts from the task's history, which replace a stream that has expired. */
   #history: Part[] | undefined;
   readonly #children = new Map<string, Progress>();
-  /** Its own id and those of its ancestors. A worker may write any id into a part, and these would never end. */
+  /**
+   * The ids of this task and its ancestors. A worker may write any id into a part, and following one of these would
+   * loop forever.
+   */
   readonly #path: string[];
 
   constructor(id: string, ancestors: string[] = []) {
@@ -87,7 +93,7 @@ export class Progress {
     this.#advance("in_progress");
   }
 
-  /** Forgets all that was read, because a restore may have undone it. */
+  /** Discards everything that was read, because a restore from a backup may have undone it. */
   startOver(): void {
     this.#fold = new Fold();
     this.#status = "pending";
@@ -100,7 +106,7 @@ export class Progress {
     this.isTruncated ||= truncated && !this.#history;
     if (more) return;
     this.#advance(status);
-    // Where the store has lost chunks, the stream ends with an error although the task goes on.
+    // If the store has lost chunks, the stream ends with an error although the task continues.
     this.isComplete = !isOpen(status) || error !== undefined;
     this.#result = result;
     this.#failure = error === undefined ? undefined : new TaskFailed(error);
@@ -111,7 +117,7 @@ export class Progress {
     this.isTruncated = false;
   }
 
-  /** The descendants that have more to read. */
+  /** Returns the descendants whose streams have not been read to their end. */
   unread(): Progress[] {
     return this.#descendants().filter(({ isComplete }) => !isComplete);
   }
@@ -135,7 +141,10 @@ export class Progress {
     return this.#history ?? this.#fold.parts;
   }
 
-  /** A status never goes back, though the parent's word on a child may be older than the child's own. */
+  /**
+   * A status only moves forward, because the parent's `task` part about a child may be older than the child's own
+   * stream.
+   */
   #advance(status: TaskStatus): void {
     if (isOpen(this.#status) && status !== "pending") this.#status = status;
   }
@@ -144,7 +153,7 @@ export class Progress {
     return [...this.#named().keys()].flatMap((child) => [child, ...child.#descendants()]);
   }
 
-  /** The children that its parts name, with their names. */
+  /** Returns the children that this task's `task` parts refer to, with their names. */
   #named(): Map<Progress, string> {
     const named = new Map<Progress, string>();
     for (const part of this.#parts) {
@@ -155,6 +164,7 @@ export class Progress {
       if (status === "completed" || status === "failed" || status === "cancelled") child.#advance(status);
       named.set(child, part.name ?? "");
     }
+
     return named;
   }
 }

@@ -1,9 +1,9 @@
-// Reads a response as JSON, as server-sent events or as a refusal.
+// Sends one HTTP request, and reads its response as JSON, as server-sent events or as an error.
 
 import { Conflict, InvalidRequest, type MusterError, NotFound, Unauthorized, Unavailable } from "../client/errors.js";
 import type { Fields } from "../client/values.js";
 
-/** An idle event stream gets a comment every 15 seconds, and a waiting list answers after 25. */
+/** The server sends a comment on an idle event stream every 15 seconds, and answers a long poll after 25 seconds. */
 const SILENCE_MAX_MS = 40_000;
 const ERROR_CLASSES: Record<number, typeof MusterError> = {
   401: Unauthorized,
@@ -19,7 +19,7 @@ export interface ServerEvent {
 
 export const interrupted = (): Unavailable => new Unavailable("The stream was interrupted.", "stream_interrupted");
 
-/** One request and its response. It ends with its caller's signal, and after too long a silence. */
+/** One request and its response. It is aborted by the caller's signal, or if the server is silent for too long. */
 export class Exchange {
   readonly #url: string;
   readonly #signal: AbortSignal | undefined;
@@ -33,9 +33,9 @@ export class Exchange {
     this.#signal = signal;
   }
 
-  /** Returns whether the response has a body. Throws what Muster has refused. */
+  /** Sends the request, and returns whether the response has a body. Throws for an error response. */
   async send(init: RequestInit): Promise<boolean> {
-    // A browser's cache would make one tab's request wait for another's with the same address.
+    // A browser's cache would make one tab's request wait for another tab's request to the same URL.
     const uncached = { ...init, cache: "no-store", signal: this.#connection.signal } as RequestInit;
     const response = await this.#receive(fetch(this.#url, uncached));
     this.#response = response;
@@ -50,13 +50,15 @@ export class Exchange {
     return body;
   }
 
-  /** The events in the batches in which they arrive. */
+  /** Yields the events in the batches in which they arrive. */
   async *events(): AsyncGenerator<ServerEvent[], void> {
     const { body, headers } = this.#response as Response;
     try {
       if (!body || !headers.get("content-type")?.includes("text/event-stream")) throw interrupted();
       const reader = body.pipeThrough(new TextDecoderStream()).getReader();
-      for (let unfinished = ""; ; ) {
+      let unfinished = "";
+
+      for (;;) {
         const { value } = await this.#receive(reader.read());
         if (value === undefined) return;
         const blocks = (unfinished + value).split("\n\n");
@@ -103,5 +105,6 @@ function refusal(status: number, body: unknown): MusterError {
   const { message = `The request to Muster failed with HTTP ${status}.`, details = {} } = errors?.[0] ?? {};
   const code = typeof details.reason === "string" ? details.reason : "unreachable";
   const mayPass = status === 408 || status === 429 || status >= 500;
-  return new (mayPass ? Unavailable : (ERROR_CLASSES[status] ?? InvalidRequest))(message, code, details);
+  const ErrorClass = mayPass ? Unavailable : (ERROR_CLASSES[status] ?? InvalidRequest);
+  return new ErrorClass(message, code, details);
 }

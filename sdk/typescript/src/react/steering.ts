@@ -1,4 +1,4 @@
-// Sends a steering message to the turn that is running in a conversation.
+// Sends a steering message (extra user input for a running task) to the turn that is running in a conversation.
 
 import { pathOf } from "../client/api.js";
 import { MusterError, NotFound } from "../client/errors.js";
@@ -10,7 +10,8 @@ const TURNS_PER_PAGE = 3;
 /** Returns the id of the oldest open turn. Any later ones are queued behind it. */
 async function runningTurn(client: UserClient, conversation: string): Promise<string | undefined> {
   const path = `${pathOf("conversations", conversation)}/turns?files=reference&limit=${TURNS_PER_PAGE}`;
-  for (let query = ""; ; ) {
+  let query = "";
+  for (;;) {
     const { data: turns } = await client.json<{ data: Turn[] }>(path + query);
     const oldest = turns.find(({ status }) => status === "pending" || status === "in_progress");
     if (!oldest || oldest !== turns[0] || turns.length < TURNS_PER_PAGE) return oldest?.id;
@@ -24,15 +25,18 @@ export async function steerRunningTurn(
   conversation: string,
   content: string,
 ): Promise<string | undefined> {
-  for (let ended: string | undefined; ; ) {
+  let ended: string | undefined;
+  for (;;) {
     const turn = await patiently(() => runningTurn(client, conversation)).catch((error: unknown) => {
-      // A conversation exists only from its first turn on.
+      // A conversation does not exist until its first turn.
       if (error instanceof NotFound) return undefined;
       throw error;
     });
+
     if (!turn || turn === ended) return undefined;
     const path = `${pathOf("tasks", turn)}/messages`;
     const sending = { method: "POST", body: { content, idempotency_key: randomKey() } };
+
     try {
       return (await patiently(() => client.json<{ data: { id: string } }>(path, sending))).data.id;
     } catch (error) {

@@ -1,5 +1,5 @@
-// A task and its children, live. The task's own stream is followed; those of its descendants are read in turn, since a
-// connection for each would use up the browser's.
+// Implements `useTask`, which shows the live progress of a task and its descendants. The task's own output is streamed.
+// Its descendants are polled in rotation, because a connection for each would exhaust the browser's limit.
 
 import { useCallback, useMemo } from "react";
 import { pathOf } from "../client/api.js";
@@ -14,9 +14,9 @@ import { patiently, type UserClient } from "./user-client.js";
 const ROUND_MS = 1_000;
 /** How many descendants one round reads. */
 const ROUND_READS_MAX = 10;
-/** A stream is shown at most so often. */
+/** The minimum time between two renders of a stream. */
 const RENDER_MS = 30;
-/** A browser allows six connections over HTTP/1.1, and a chat with its list takes three. Further tasks are polled. */
+/** A browser allows six connections over HTTP/1.1, and a chat with its list uses three. Further tasks are polled. */
 const STREAMS_MAX = 2;
 
 let streams = 0;
@@ -75,7 +75,8 @@ export class Follower {
   }
 
   async #read(progress: Progress): Promise<void> {
-    for (let more = true; more; ) {
+    let more = true;
+    while (more) {
       try {
         const { data } = await this.#client.json<{ data: Reading }>(streamPath(progress), { signal: this.#signal });
         progress.take(data);
@@ -100,6 +101,7 @@ export class Follower {
         if (!(error instanceof NotFound)) throw error;
       }
     }
+
     this.#isLoaded = true;
     this.#show("root");
     return true;
@@ -107,21 +109,25 @@ export class Follower {
 
   /** Returns whether the task has ended. */
   async #stream(): Promise<boolean> {
-    const [root, signal] = [this.#root, this.#signal];
+    const root = this.#root;
+    const signal = this.#signal;
     if (root.isComplete) return true;
     if (streams < STREAMS_MAX) {
       streams += 1;
       await this.#readEvents().finally(() => (streams -= 1));
     }
-    // The stream's last event does not tell a failure from a cancellation.
+
+    // The status is fetched, because the stream's last event does not distinguish a failure from a cancellation.
     await this.#load();
     if (!root.isComplete) await pause(ROUND_MS, signal);
     return root.isComplete;
   }
 
   async #readEvents(): Promise<void> {
-    const [root, signal] = [this.#root, this.#signal];
+    const root = this.#root;
+    const signal = this.#signal;
     const exchange = await this.#client.open(streamPath(root), { accept: "text/event-stream", signal });
+
     for await (const events of exchange?.events() ?? []) {
       for (const { name, data } of events) {
         if (name === "stream.interrupted") throw interrupted();
@@ -138,14 +144,17 @@ export class Follower {
     const lastRound = (progress: Progress): number => this.#rounds.get(progress) ?? 0;
     const due = this.#root.unread().sort((a, b) => lastRound(a) - lastRound(b));
     this.#round += 1;
+
     for (const progress of due.slice(0, ROUND_READS_MAX)) {
       this.#rounds.set(progress, this.#round);
       await this.#read(progress).catch((error: unknown) => {
         if (!(error instanceof NotFound)) throw error;
-        // It was deleted, and only its parent's word on it is left.
-        progress.isComplete = progress.isTruncated = true;
+        // The task was deleted, so only its parent's `task` part about it remains.
+        progress.isComplete = true;
+        progress.isTruncated = true;
       });
     }
+
     if (due.length > 0 || this.#statuses.descendants !== LOADED) this.#show("descendants");
     if (this.#root.isComplete && this.#root.unread().length === 0) return true;
     await pause(ROUND_MS, this.#signal);
@@ -165,19 +174,23 @@ export function useTask(client: UserClient, id: string | null | undefined): Live
     [client, id],
   );
   const state = useLive<State>(follow, { ...(id ? LOADING : LOADED), task: undefined }, follow);
+
   const actions = useMemo(() => {
     const post = async (action: string, body: object): Promise<void> => {
-      if (!id)
+      if (!id) {
         throw new InvalidRequest(
           "This action needs a task, but useTask() was called without a task id.",
           "invalid_payload",
         );
+      }
       await patiently(() => client.json(`${pathOf("tasks", id)}/${action}`, { method: "POST", body }));
     };
+
     return {
       answer: (question: string, value: unknown) => post("answers", { answers: [{ question, value }] }),
       cancel: () => post("cancel", { idempotency_key: randomKey() }),
     };
   }, [client, id]);
+
   return { ...state, ...actions };
 }

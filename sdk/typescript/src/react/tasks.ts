@@ -1,4 +1,4 @@
-// A list of the user's tasks. An end user's token may list none, so the app's backend is asked for it.
+// Implements `useTasks`. An end user's token cannot list tasks, so the list comes from the application's backend.
 
 import { useCallback, useEffect, useRef, useState } from "react";
 import { InvalidRequest, Unavailable } from "../client/errors.js";
@@ -43,7 +43,7 @@ async function read<Task>(list: TasksOptions<Task>["list"], signal: AbortSignal)
   } catch (error) {
     throw new Unavailable(`The list of tasks could not be read: ${asError(error).message}`, "list_unavailable");
   }
-  // Such as the body of the backend's refusal.
+  // The function may have returned something else, such as the body of an error response.
   if (!Array.isArray(tasks)) throw new InvalidRequest("The `list` function must return an array.", "invalid_payload");
   return tasks as Task[];
 }
@@ -67,17 +67,19 @@ export function useTasks<Task extends { id: string }>(
   client: UserClient,
   { list }: TasksOptions<Task>,
 ): LiveTasks<Task> {
-  // A function that is written inline is another in each render, which must not cause a request.
+  // An inline function is a new object in each render, which must not trigger a request.
   const latest = useRef(list);
   useEffect(() => {
     latest.current = list;
   });
   const [refreshes, setRefreshes] = useState(0);
+
   const follow = useCallback(
     (signal: AbortSignal, update: Update<State<Task>>) =>
       whileVisible(signal, (visible) => followTasks((reading) => latest.current(reading), visible, update)),
     [refreshes],
   );
+
   const state = useLive<State<Task>>(client, { ...LOADING, tasks: [] }, follow);
   return { ...state, refresh: useCallback(() => setRefreshes((count) => count + 1), []) };
 }

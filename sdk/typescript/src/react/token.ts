@@ -1,12 +1,18 @@
-// An end user's token, kept until it expires or Muster refuses it.
+// Caches an end user's token until it expires or Muster rejects it.
 
 import { MusterError, Unavailable } from "../client/errors.js";
 import { Key, type KeyFunction } from "../client/settings.js";
 
-/** A token is replaced this long before its end, since Muster limits the refused requests of an address. */
+/**
+ * A token is replaced this long before it expires, because Muster rate-limits an IP address whose requests are
+ * rejected.
+ */
 const MARGIN_MS = 10_000;
 
-/** When to ask for the next token. Infinity leaves it to Muster's refusal, as for a device whose clock is ahead. */
+/**
+ * Returns when to fetch the next token. Infinity means to wait until Muster rejects this one, for example if the
+ * device's clock is ahead.
+ */
 function renewalTime(token: string): number {
   try {
     const claims = (token.split(".").at(-2) ?? "").replaceAll("-", "+").replaceAll("_", "/");
@@ -21,7 +27,7 @@ export class Token {
   readonly #key: Key;
   #kept: string | undefined;
   #renewalTime = Infinity;
-  /** Shared by the requests that need a token at the same time. */
+  /** The running call of the token function, shared by all requests that need a token meanwhile. */
   #asking: Promise<string> | undefined;
 
   constructor(given: string | KeyFunction) {
@@ -30,10 +36,12 @@ export class Token {
 
   async current(): Promise<string> {
     if (this.#kept !== undefined && Date.now() < this.#renewalTime) return this.#kept;
-    return (this.#asking ??= this.#ask().finally(() => (this.#asking = undefined)));
+
+    this.#asking ??= this.#ask().finally(() => (this.#asking = undefined));
+    return this.#asking;
   }
 
-  /** The token to use in place of one that Muster has refused. It may be the same. */
+  /** Returns the token to use after Muster has rejected one. The result may be the same token. */
   replace(refused: string): Promise<string> {
     if (this.#kept === refused) this.#kept = undefined;
     return this.current();

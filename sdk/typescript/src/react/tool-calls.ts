@@ -1,4 +1,4 @@
-// What the tool calls of an answer say about its questions.
+// Inspects the tool calls of a `useChat` message to find its open and answered questions.
 
 import type { DynamicToolUIPart, ToolUIPart, UIMessage } from "ai";
 
@@ -9,8 +9,8 @@ const callsIn = (parts: UIMessage["parts"]): Call[] => parts.filter((part): part
 const isOpen = ({ state }: Call): boolean => state === "approval-requested" || state === "input-available";
 
 /**
- * Whether the page has answers to post. The SDK's own helper for approvals also waits for the calls that the worker has
- * yet to run, and so may wait for ever.
+ * Whether the page has answers to send. The AI SDK's own helper for approvals also waits for calls that the worker has
+ * yet to run, and so may wait forever.
  */
 export function hasAnswers(message: UIMessage | undefined): boolean {
   if (message?.role !== "assistant") return false;
@@ -22,15 +22,20 @@ export function hasAnswers(message: UIMessage | undefined): boolean {
   return calls.length > 0 && calls.every(({ state }) => state === "output-available" || state === "output-error");
 }
 
-/** Whether the page shows the questions that the server has. It may have answered some, and not posted that yet. */
+/**
+ * Whether the page shows the same questions as the server. The page may have answered some without having sent the
+ * answers yet.
+ */
 export function showsSameQuestions(shown: UIMessage, stored: UIMessage): boolean {
   const statesOf = ({ parts }: UIMessage): Map<string, string> =>
     new Map(callsIn(parts).map(({ toolCallId, state }) => [toolCallId, state]));
-  const [shownStates, storedStates] = [statesOf(shown), statesOf(stored)];
+  const shownStates = statesOf(shown);
+  const storedStates = statesOf(stored);
   const isShown = ({ toolCallId, state }: Call): boolean =>
     shownStates.has(toolCallId) &&
     (state !== "approval-requested" || shownStates.get(toolCallId) !== "input-available");
   const isStored = ({ toolCallId, state }: Call): boolean => storedStates.get(toolCallId) === state;
+
   const asked = callsIn(stored.parts).filter(isOpen);
   return (
     shown.id === stored.id &&

@@ -1,4 +1,4 @@
-// The requests of one end user, with a token that is renewed.
+// Sends the requests of one end user, and renews the user's token when necessary.
 
 import { backOff, headersWith } from "../client/api.js";
 import { Unauthorized, Unavailable } from "../client/errors.js";
@@ -7,7 +7,7 @@ import { findUrl, type KeyFunction } from "../client/settings.js";
 import { Exchange } from "./responses.js";
 import { Token } from "./token.js";
 
-/** How long a person's action is repeated while Muster is away. It covers a node's restart. */
+/** How long a user's action is retried while Muster is unavailable. That is long enough for a node to restart. */
 const PATIENCE_MS = 20_000;
 
 /** The server URL and the token for an end user. */
@@ -54,18 +54,17 @@ export class UserClient {
     return { type: "file", url: stored.url, mediaType: stored.media_type, filename: stored.name };
   }
 
-  /** Tries once, and gives no exchange for a response without a body. @internal */
+  /** Sends a request without retries. Returns `undefined` if the response has no body. @internal */
   open(path: string, { method = "GET", body, accept, signal }: Sending = {}): Promise<Exchange | undefined> {
     return this.#withToken(async (token) => {
       const exchange = new Exchange(this.url + path, signal);
       const headers = { ...headersWith(token), accept: accept ?? "application/json" };
-      return (await exchange.send({ method, headers, body: body ? JSON.stringify(body) : null }))
-        ? exchange
-        : undefined;
+      const hasBody = await exchange.send({ method, headers, body: body ? JSON.stringify(body) : null });
+      return hasBody ? exchange : undefined;
     });
   }
 
-  /** Tries once. @internal */
+  /** Sends a request without retries, and returns its JSON response. @internal */
   async json<T>(path: string, sending: Sending = {}): Promise<T> {
     return (await (await this.open(path, sending))?.json()) as T;
   }
@@ -83,15 +82,16 @@ export class UserClient {
   }
 }
 
-/** Repeats a request that is safe to repeat, while Muster is away or busy. @internal */
+/** Retries an idempotent request while Muster is unavailable or overloaded. @internal */
 export async function patiently<T>(request: () => Promise<T>): Promise<T> {
   const end = performance.now() + PATIENCE_MS;
   for (let failures = 1; ; failures += 1) {
     try {
       return await request();
     } catch (error) {
-      if (!(error instanceof Unavailable) || performance.now() + Number(error.details.retry_after_ms ?? 0) > end)
+      if (!(error instanceof Unavailable) || performance.now() + Number(error.details.retry_after_ms ?? 0) > end) {
         throw error;
+      }
       await backOff(failures, error);
     }
   }

@@ -1,4 +1,4 @@
-// Creates the agents of other owners for a test.
+// Creates agents with separate owners for a test.
 
 import { randomBytes } from "node:crypto";
 import { Api } from "../client/api.js";
@@ -28,7 +28,7 @@ async function actAs(operator: Api, user: string): Promise<Api> {
 }
 
 /**
- * `muster dev` hides its agents from other owners, and only their own owner can change that.
+ * Makes the default agent visible to other owners. `muster dev` hides it, and only its own owner can change that.
  * @internal
  */
 export async function openToEverybody(operator: Api, key: string): Promise<void> {
@@ -43,6 +43,7 @@ export async function createAgent(operator: Api, name: string, did: string): Pro
   const { url } = operator;
   const user = await operator.request<{ id: string }>("POST", "/api/v1/admin/users", { name });
   const owner = await actAs(operator, user.id);
+
   const { agent, api_key: key } = await owner.request<{ agent: { id: string }; api_key: string }>(
     "POST",
     "/api/v1/agents",
@@ -50,6 +51,7 @@ export async function createAgent(operator: Api, name: string, did: string): Pro
       agent: { name, did, capabilities: [], pricing_model: "fixed" },
     },
   );
+
   const env = { MUSTER_URL: url, MUSTER_KEY: key, MUSTER_CLIENT_KEY: key, MUSTER_SIGNING_KEY: newSigningKey() };
   return { id: agent.id, did, client: new Client({ url, key }), env };
 }

@@ -1,9 +1,12 @@
-// Tells the test kit when a task that waits for a negotiation or a vote gets its next event.
+// Tells the test kit when a task that waits for a negotiation or a vote will get its next event.
 
 import type { Api } from "../client/api.js";
 import { readNegotiation } from "../worker/negotiator.js";
 
-/** Returns the time of the next event if nobody acts, or 0 if one is on its way. `api` has the opener's key. */
+/**
+ * Returns when the negotiation or vote expires, or 0 if an event is already on its way. `api` must have the key of the
+ * agent that opened it.
+ */
 export async function nextNewsMs(api: Api, id: string): Promise<number> {
   const negotiation = await readNegotiation(api, id);
   if (negotiation) {

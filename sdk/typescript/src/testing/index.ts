@@ -32,7 +32,7 @@ import { Controls, type StandIns, type TaskRow, TestWorker } from "./test-worker
 export type { CheckedTask, TestAgent };
 
 const POLL_MS = 10;
-/** The parts that Muster writes itself. */
+/** The types of the parts that are not the handler's own output. */
 const SERVERS_PARTS = ["step", "wait", "answer", "task"];
 
 /** The options of `TestServer.start`. */
@@ -88,15 +88,19 @@ function bodiesOf(name: string, bodies: unknown[]): unknown[] {
 function inOrder(answers: unknown[]): (question: Question) => unknown {
   const left = [...answers];
   return ({ prompt }) => {
-    if (left.length === 0)
+    if (left.length === 0) {
       throw new Error(
         `no answer is left for the question '${prompt}'. Add another answer to the test's \`answers\` option`,
       );
+    }
     return left.shift();
   };
 }
 
-/** Without what differs from task to task: the parts' places and ids, and where a step has divided a text. */
+/**
+ * Normalizes an outcome for comparison. It removes what differs between runs: the parts' seqs and ids, and the points
+ * at which steps have split a text.
+ */
 function comparable(outcome: Outcome): object {
   const parts: Record<string, unknown>[] = [];
   const parents = [...new Set(outcome.parts.map(({ parent }) => parent))];
@@ -105,10 +109,13 @@ function comparable(outcome: Outcome): object {
     if (part.parent !== undefined) fields.parent = parents.indexOf(part.parent);
     const last = parts.at(-1);
     const isText = part.type === "text" || part.type === "reasoning";
-    if (isText && last && isDeepStrictEqual({ ...last, text: "" }, { ...fields, text: "" }))
+    if (isText && last && isDeepStrictEqual({ ...last, text: "" }, { ...fields, text: "" })) {
       last.text = [last.text, fields.text].join("");
-    else parts.push(fields);
+    } else {
+      parts.push(fields);
+    }
   }
+
   return { ...outcome, parts, task: undefined };
 }
 
@@ -182,7 +189,7 @@ export class TestServer {
   }
 
   /**
-   * For the comparisons of frameworks, which crash a whole conversation and measure the store.
+   * Used by the framework comparison tests, which crash a whole conversation and measure the store.
    * @internal
    */
   get internals(): { controls: Controls; folder: string } {
@@ -197,7 +204,8 @@ export class TestServer {
     const micros = toMicros(balance, "`balance`");
     const agent = await createAgent(this.#operator, name, did ?? `did:test:${encodeURIComponent(name)}`);
     await this.#ledger.adjust(agent.id, micros);
-    await (this.#opening ??= openToEverybody(this.#operator, this.#workerKey));
+    this.#opening ??= openToEverybody(this.#operator, this.#workerKey);
+    await this.#opening;
     return agent;
   }
 
@@ -232,11 +240,13 @@ export class TestServer {
     const { name } = worker.options;
     const serving = new TestWorker({ url: this.url, key, signingKey, name }, this.#controls, standIns);
     for (const [capability, handler] of Object.entries(children)) serving.task(capability, handler);
+
     for (const [capability, real] of worker.registrations) {
       const standIn = serving.registrations.get(capability);
       const { terms, isTrigger } = real;
       serving.registrations.set(capability, standIn ? { ...standIn, terms, isTrigger } : real);
     }
+
     this.#serving.set(
       serving,
       serving.serve().catch((error: Error) => (this.#workersFailure = error)),
@@ -277,21 +287,27 @@ export class TestServer {
   ): Promise<Outcome> {
     const answerTo = typeof answers === "function" ? answers : inOrder(answers);
     const { cleanups, wakesMs } = this.#controls;
-    // Ids begin with their time, so an older cleanup belongs to an earlier run.
+
+    // Task ids sort by creation time, so a cleanup with a lower id belongs to an earlier run.
     const isSleepingCleanup = ({ id }: TaskRow): boolean => id > task.id && cleanups.has(id) && wakesMs.has(id);
     for (;;) {
       const { tasks, firstWakeMs } = await this.#settle();
       const own = tasks.find(({ id }) => id === task.id) ?? tasks.find(isSleepingCleanup);
       if (!own) return this.#outcomeOf(task);
+
       const [question] = await task.questions();
-      if (question) await task.answer(question.id, await answerTo(question));
-      else if (await this.#sendEvent(task, tasks, unsent)) continue;
-      else if (firstWakeMs < Infinity) await this.#advanceTo(firstWakeMs);
-      else
+      if (question) {
+        await task.answer(question.id, await answerTo(question));
+      } else if (await this.#sendEvent(task, tasks, unsent)) {
+        continue;
+      } else if (firstWakeMs < Infinity) {
+        await this.#advanceTo(firstWakeMs);
+      } else {
         throw new Error(
           `the task waits for ${own.waiting_for.join(" and ")}, but nothing in this test can end that wait. If ` +
             "the task waits for an event, supply the event in the `events` option",
         );
+      }
     }
   }
 
@@ -317,25 +333,30 @@ export class TestServer {
     const initial = await this.#ledger.read();
     const expected = await this.run(target as TaskType, input, options);
     const expectedChanges = await this.#ledger.changesSince(initial);
-    if ([...expectedChanges.values()].some(({ held }) => held > 0n))
+    if ([...expectedChanges.values()].some(({ held }) => held > 0n)) {
       throw new Error(
         `the task left money in escrow: ${describeChanges(expectedChanges)}. This happened before the test ` +
           "simulated any crash",
       );
+    }
+
     for (let number = 1; ; number += 1) {
       await this.#ledger.undo(expectedChanges);
       const before = await this.#ledger.read();
       controls.crashAt(number);
       const own = options.conversation === undefined ? {} : { conversation: `${options.conversation}-crash-${number}` };
+
       const outcome = await this.run(target as TaskType, input, { ...options, ...own })
         .catch((cause: Error) => {
           throw new Error(`${controls.describeRun()}, the task failed: ${cause.message}`, { cause });
         })
         .finally(() => (controls.countdown = 0));
+
       if (!isDeepStrictEqual(comparable(outcome), comparable(expected))) {
         const change = [expected, outcome].map((one) => JSON.stringify(comparable(one))).join(" became ");
         throw new Error(`${controls.describeRun()}, ${change}`);
       }
+
       const changes = await this.#ledger.changesSince(before);
       if (!isDeepStrictEqual(changes, expectedChanges)) {
         const change = [expectedChanges, changes].map(describeChanges).join(" became ");
@@ -344,6 +365,7 @@ export class TestServer {
             `changes: ${change}`,
         );
       }
+
       if (!controls.crashedAt) return expected;
     }
   }
@@ -383,16 +405,20 @@ export class TestServer {
     const { next_times: times, paused } = await this.client.getSchedule(name, { user });
     const [dueAt] = times;
     if (!dueAt) throw new Error(`the schedule '${name}' ${paused ? "is paused" : "has no future run"}`);
+
     await this.#skipUntil(Date.parse(dueAt), firstWakeMs);
-    // Not the newest run, since a short interval may have come again.
+    // The run is found by its time, because a schedule with a short interval may already have run again.
     const run = (await this.client.getSchedule(name, { user })).runs.find(({ due_at }) => due_at === dueAt);
-    if (!run)
+    if (!run) {
       throw new Error(
         `the test expected the schedule '${name}' to run at ${dueAt}, but found no such run. The schedule was ` +
           "probably changed before that time",
       );
-    if (!run.task_id)
+    }
+
+    if (!run.task_id) {
       throw new Error(`the schedule created no task, because the run of '${name}' was ${run.outcome}: ${run.reason}`);
+    }
     return this.#finish(this.client.task(run.task_id), answers, unsent);
   }
 
@@ -413,39 +439,50 @@ export class TestServer {
     return { result, text, parts: written, task };
   }
 
-  /** Waits until all open tasks are parked, and returns those. */
+  /**
+   * Waits until all open tasks are parked (waiting without a worker), and returns them with the earliest time at which
+   * one wakes.
+   */
   async #settle(): Promise<{ tasks: TaskRow[]; firstWakeMs: number }> {
     let tasks: TaskRow[] = [];
     let wakesMs = this.#controls.wakesMs;
     let newsMs = Infinity;
     const busy = (): TaskRow[] => tasks.filter((task) => !this.#controls.isParked(task));
+
     const hasSettled = async (): Promise<boolean> => {
       if (this.#workersFailure) throw this.#workersFailure;
-      // Asking the node while a handler runs would only slow that down.
+      // Polling the node while a handler runs would only slow the handler down.
       tasks = this.#controls.running();
       if (tasks.length > 0) return false;
+
       wakesMs = new Map(this.#controls.wakesMs);
       const { claims } = this.#controls;
       tasks = await this.#operator.list<TaskRow>("/api/v1/admin/tasks?status=open");
-      if (busy().length > 0 || (newsMs = await this.#controls.firstNewsMs(tasks)) <= now()) return false;
+      if (busy().length > 0) return false;
+
+      newsMs = await this.#controls.firstNewsMs(tasks);
+      if (newsMs <= now()) return false;
+
       // The list is stale if a worker has taken or parked a task meanwhile.
       return (
         busy().length === 0 && claims === this.#controls.claims && isDeepStrictEqual(wakesMs, this.#controls.wakesMs)
       );
     };
+
     await until(
       this.#node,
       this.#timeoutMs,
       hasSettled,
       () => busy().map(describe).join(", ") || "a negotiation or a vote",
     );
+
     const firstWakeMs = tasks.reduce((first, { id }) => Math.min(first, wakesMs.get(id) ?? Infinity), Infinity);
     return { tasks, firstWakeMs: Math.min(firstWakeMs, newsMs) };
   }
 
   /** Sends one event that a task of this run waits for. Returns whether there was one. */
   async #sendEvent(root: TaskHandle, parked: TaskRow[], unsent: Map<string, unknown[]>): Promise<boolean> {
-    // Ids begin with their time, so an older task belongs to an earlier run.
+    // Task ids sort by creation time, so a task with a lower id belongs to an earlier run.
     const ids = parked.map(({ id }) => id).filter((id) => id >= root.id);
     for (const id of ids.sort()) {
       const name = this.#controls.awaitedEvents.get(id)?.find((awaited) => unsent.get(awaited)?.length);
@@ -456,7 +493,7 @@ export class TestServer {
     return false;
   }
 
-  /** Those of all clients and end users. */
+  /** Returns the schedules of all clients and end users. */
   async #schedules(): Promise<ScheduleView[]> {
     try {
       return await this.#operator.list<ScheduleView>("/api/v1/admin/schedules");

@@ -1,4 +1,4 @@
-// The test kit's view of the ledger: what a run has paid, and how to undo that.
+// Reads agents' balances for the test kit, to find what a run has paid and to undo it.
 
 import { toDecimal, toMicros } from "../client/amounts.js";
 import type { Api } from "../client/api.js";
@@ -23,19 +23,22 @@ export class Ledger {
   async read(): Promise<Balances> {
     const rows = await this.#operator.list<Row>("/api/v1/admin/ledger/balances");
     const balances: Balances = new Map();
-    for (const { account, available, held } of rows.filter(({ account }) => account.kind === "agent"))
+    for (const { account, available, held } of rows.filter(({ account }) => account.kind === "agent")) {
       balances.set(account.id, {
         name: account.name ?? account.id,
         available: toMicros(available),
         held: toMicros(held),
       });
+    }
+
     return balances;
   }
 
   /** A negative amount is a debit. */
   async adjust(agent_id: string, micros: bigint): Promise<void> {
     if (micros === 0n) return;
-    const [action, amount] = micros > 0n ? ["credit", toDecimal(micros)] : ["debit", toDecimal(-micros)];
+    const action = micros > 0n ? "credit" : "debit";
+    const amount = toDecimal(micros > 0n ? micros : -micros);
     await this.#operator.request("POST", `/api/v1/admin/ledger/${action}`, {
       agent_id,
       amount,
@@ -43,7 +46,7 @@ export class Ledger {
     });
   }
 
-  /** Returns the differences, for the accounts that have any. */
+  /** Returns the change of each account that has changed. */
   async changesSince(before: Balances): Promise<Balances> {
     const after = await this.read();
     const changes: Balances = new Map();

@@ -1,4 +1,4 @@
-// A node in a temporary folder, with the keys that `muster dev` has made there.
+// Runs `muster dev` in a temporary folder, and reads the keys that it creates there.
 
 import { type ChildProcess, spawn } from "node:child_process";
 import { once } from "node:events";
@@ -12,7 +12,7 @@ import { MusterError } from "../client/errors.js";
 function findBinary(): string {
   if (process.env.MUSTER_BIN) return path.resolve(process.env.MUSTER_BIN);
   try {
-    // Only npm's own commands have the project's programs on the PATH.
+    // The project's programs are on the PATH only under npm's own commands, so the package is resolved directly.
     return createRequire(path.resolve("package.json")).resolve("muster-server/bin/muster");
   } catch {
     return "muster";
@@ -25,18 +25,22 @@ export class TemporaryNode {
   readonly #ended: Promise<unknown>;
   readonly #kill = (): boolean => this.#process.kill("SIGKILL");
   log = "";
-  /** Why it no longer runs. */
+  /** Set once the process has ended or has failed to start. */
   failure: MusterError | undefined;
 
   constructor(settings: string[]) {
-    // A developer's own store and keys must stay out.
+    // The `MUSTER_` variables are removed, so that a test cannot use the developer's own store and keys.
     const env = Object.fromEntries(Object.entries(process.env).filter(([name]) => !name.startsWith("MUSTER_")));
     const flags = settings.map((setting) => `--set=${setting}`);
-    // The flag would win against the setting.
+
+    // The flag is omitted if the test sets the address, because it would override the setting.
     if (!settings.some((setting) => setting.startsWith("http.listen="))) flags.push("--listen", "127.0.0.1:0");
+
     this.#process = spawn(findBinary(), ["dev", ...flags], { cwd: this.folder, env });
-    for (const stream of [this.#process.stdout, this.#process.stderr])
+    for (const stream of [this.#process.stdout, this.#process.stderr]) {
       stream?.setEncoding("utf8").on("data", (text: string) => (this.log += text));
+    }
+
     this.#ended = once(this.#process, "close")
       .then(
         () => `The test node exited unexpectedly: ${this.log}`,
@@ -45,6 +49,7 @@ export class TemporaryNode {
           "the binary.",
       )
       .then((message) => (this.failure = new MusterError(message, "no_server")));
+
     process.on("exit", this.#kill);
   }
 
@@ -60,6 +65,7 @@ export class TemporaryNode {
       MUSTER_CLIENT_KEY = "",
       MUSTER_SIGNING_KEY: signing,
     } = parse(read(".env"));
+
     return {
       url: MUSTER_URL,
       worker: MUSTER_KEY,

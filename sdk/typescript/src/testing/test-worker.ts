@@ -1,4 +1,5 @@
-// The worker of the test kit. It parks every wait at once, has stand-ins for steps, and crashes on request.
+// The test kit's worker. It parks (releases) a task as soon as it waits, can replace steps with mocks, and simulates
+// crashes.
 
 import type { Api } from "../client/api.js";
 import type { Fields } from "../client/values.js";
@@ -23,7 +24,7 @@ export interface TaskRow {
   waiting_for: string[];
 }
 
-/** The fields of a worker's requests that say when its task goes on. */
+/** The fields of a worker's request that determine when its task continues. */
 interface Timing {
   task_id?: string;
   questions?: { id: string }[];
@@ -34,22 +35,22 @@ interface Timing {
   retry_in_ms?: number;
 }
 
-/** What a test and its workers share. */
+/** The state that a test shares with its workers. */
 export class Controls {
-  /** The worker crashes at the commit that brings this to 0. */
+  /** Counts commits down. The worker crashes at the commit that brings it to 0. */
   countdown = 0;
   crashedAt = "";
   /** How many tasks the workers have taken. */
   claims = 0;
-  /** When the tasks wake that are parked for a time or a retry, by their ids. */
+  /** The wake-up time of each task that is parked for a sleep or a retry, by task id. */
   readonly wakesMs = new Map<string | undefined, number>();
-  /** The names of the events that the parked tasks wait for, by their ids. */
+  /** The names of the events that each parked task waits for, by task id. */
   readonly awaitedEvents = new Map<string | undefined, string[]>();
   /** The connection of the worker that last had each task. */
   readonly apis = new Map<string | undefined, Api>();
   /** The ids of the cleanups that the workers have taken. */
   readonly cleanups = new Set<string>();
-  /** When questions time out, by their tasks' and their own ids. */
+  /** The time at which each question expires, by task id and question id. */
   readonly #timeoutsMs = new Map<string, number>();
   /** @internal */
   readonly consumers: Consumer[] = [];
@@ -66,7 +67,7 @@ export class Controls {
     }));
   }
 
-  /** When the server next wakes one of these tasks for a negotiation or a vote. */
+  /** Returns when the server will next wake one of these tasks because of a negotiation or a vote. */
   async firstNewsMs(tasks: TaskRow[]): Promise<number> {
     const times = tasks.flatMap(({ id }) => {
       const names = this.awaitedEvents.get(id)?.filter((name) => name.startsWith(DEAL_PREFIX)) ?? [];
@@ -84,7 +85,7 @@ export class Controls {
     return this.crashedAt ? `after a crash at ${this.crashedAt}` : "in another run without a crash";
   }
 
-  /** Learns from a worker's request when its task goes on by itself, and for which events. */
+  /** Records, from a worker's request, when its task wakes by itself and which events it waits for. */
   noteTimes({
     task_id,
     questions = [],
@@ -101,7 +102,7 @@ export class Controls {
     if (first < Infinity) this.wakesMs.set(task_id, first);
   }
 
-  /** Whether a task goes on only after an answer, or once time has passed. */
+  /** Whether a task can continue only after an answer or an event, or once time has passed. */
   isParked({ id, status, waiting, waiting_for }: TaskRow): boolean {
     const wakeMs = this.wakesMs.get(id);
     if (this.awaitedEvents.get(id)?.length && !waiting_for.includes("event")) return false;
@@ -121,7 +122,7 @@ export class TestWorker extends Worker {
   }
 
   /**
-   * A deployment's variables must not make a test open a port, or wait for a drain.
+   * Ignores the environment, because a deployment's variables must not make a test open a port or wait for a drain.
    * @internal
    */
   protected override settings(): Settings {
@@ -176,7 +177,10 @@ class TestConsumer extends Consumer {
     super.onEvent(event, payload);
   }
 
-  /** Loses the commit and the attempt. The release stands for the end of a dead worker's claim. */
+  /**
+   * Simulates a crash by dropping the commit and interrupting the attempt. The release stands in for the expiry of a
+   * dead worker's claim.
+   */
   #crash({ task_id, attempt: number }: Fields, records: StepRecord[]): Promise<unknown> {
     const attempt = this.attemptAt(task_id as string);
     const record = records.findLast(({ kind }) => kind !== "handler");

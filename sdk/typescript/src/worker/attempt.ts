@@ -1,4 +1,8 @@
-// One claim on a task: the state that its operations share, and the sending of its output.
+// An attempt is one run of a task's handler, from the claim until the task ends or is released. This class holds the
+// state that the handler's operations (steps, calls, sleeps and so on) share, and sends their output to the server.
+//
+// Each operation has a scope, which is its node in the tree of running operations, and a record, which stores its
+// outcome for a replay. To park a task is to release it while it waits, so that it occupies no worker.
 
 import { AsyncLocalStorage } from "node:async_hooks";
 import { setImmediate as nextTurn } from "node:timers/promises";
@@ -21,15 +25,18 @@ import { reasonOfStatus, type StopReason } from "./stop-reason.js";
 import { type Action, type Claim, refusalOf, type Transport, type UsageAnswer } from "./transport.js";
 
 const YIELD_AFTER_MS = 10;
-/** How long a step with unknown arguments waits for namesakes that would show that their order varies, and how often. */
+/**
+ * A step whose arguments match no record waits this long for other steps of the same name, whose arrival would show
+ * that their order varies. An attempt makes only a limited number of such waits in vain.
+ */
 const NAMESAKES_MS = 1_000;
 const NAMESAKE_WAITS_MAX = 2;
-/** A step that has run this long is recorded before its end, so that people see it. */
+/** A step that has run this long is recorded before it ends, so that people can see its progress. */
 const LONG_STEP_MS = 2_000;
-/** How long the claim's own check of the budgets covers the steps that begin before any operation has ended. */
+/** The server checks the budgets when it grants a claim. The first steps can rely on that check for this long. */
 const HAS_ROOM_MS = 20;
 
-/** Where the calling code runs: in which try of which scope. */
+/** Identifies the attempt, the scope and the try of that scope in which the calling code runs. */
 interface Place {
   attempt: Attempt;
   scope: Scope;
@@ -39,13 +46,13 @@ interface Place {
 /** @internal Its type must stay out of the declarations, which projects without Node's types also load. */
 export const currentPlace = new AsyncLocalStorage<Place>();
 
-/** Keeps a line with the task whose handler is running, if any. */
+/** Adds a line to the log of the task whose handler is running. Outside a handler, it does nothing. */
 export function logToTask(level: string, message: () => string): void {
   const { attempt, scope } = currentPlace.getStore() ?? {};
   if (attempt && !attempt.hasEnded) attempt.replay.logs.add(attempt.replay.nearestOpen(scope), level, message(), now());
 }
 
-/** For the library's own lines. */
+/** Prints one of the library's own warnings, without adding it to the log of the current task. */
 export const warn = (text: string): void => currentPlace.exit(() => console.warn(text));
 
 const warned = new Set<string>();
@@ -66,23 +73,23 @@ export class Attempt {
   readonly children = new Children(this);
   readonly inboxes = new Inboxes();
   readonly questionIds = new Set<string | undefined>();
-  /** By a question's name, the number that its newest id ends with. */
+  /** The numeric suffix of the newest question id, for each question name. */
   readonly lastSuffixes = new Map<string, number>();
   readonly messageIds = new Set<string | undefined>();
-  /** What the turn keeps for later ones, by name. */
+  /** The values that `task.keep` has saved for later turns of the conversation, by name. */
   readonly states = new Map<string, unknown>();
-  /** For the supervisor, and for writers and listeners. Operations are woken one by one. */
+  /** Wakes the supervisor, blocked writers and message listeners. Operations are woken individually with `wake`. */
   readonly changed = new Notifier();
   readonly #controller = new AbortController();
   readonly signal: AbortSignal = this.#controller.signal;
-  /** Whether it only checks a replay, and may change nothing on the server. */
+  /** True in `muster-agents check`, which only tests a replay and must not change anything on the server. */
   readonly isCheck: boolean = false;
   replay: Replay;
   sentAt = performance.now();
   hasEnded = false;
   stopReason: StopReason | null = null;
   isHandlerRunning = false;
-  /** Its process is shutting down, so the task is handed over before its next step. */
+  /** True if the worker is shutting down. The task is then released before its next step. */
   isDraining = false;
   /** When the handler's timeout passes, as a time of `performance.now()`. */
   timesOutAt = Infinity;
@@ -90,15 +97,15 @@ export class Attempt {
   failure: Error | undefined;
   /** Runs a step's function inside the worker's middleware. */
   wrapStep: ((name: string, work: () => unknown) => unknown) | undefined;
-  /** The handler has thrown, so its other branches begin nothing new. */
+  /** True once the handler has thrown. Its parallel branches then cannot start new operations. */
   isFailing = false;
-  /** Why the task has to fail, whatever its handler makes of it. */
+  /** An error that fails the task even if the handler catches it. */
   fault: Error | undefined;
-  /** What the server has last answered to a report of usage. */
+  /** True if the response to the last usage report said that a budget is spent. */
   isSpent = false;
-  /** The order of the last operation that a retry has taken over. */
+  /** The highest `order` among the records that this task inherited as the retry of an earlier task. */
   lastInheritedOrder = 0;
-  /** Set if the handler was ended in order to sleep for so long. */
+  /** How long the task is to sleep, if `parkFor` has interrupted the handler. */
   sleepMs: number | undefined;
   readonly #hasBudget: boolean;
   readonly #hasRoomUntil: number;
@@ -111,8 +118,9 @@ export class Attempt {
   #isAnchored = false;
   #namesakeWaits = 0;
   readonly #wakers = new Map<Scope, () => void>();
-  /** The operations that wait for their commit to be stored, in that order, and those that may not commit yet. */
-  readonly #committing: [number, Scope][] = [];
+  /** The operations that wait for the server to store their commit, ordered by commit number. */
+  readonly #committing: { commitNumber: number; scope: Scope }[] = [];
+  /** The operations that cannot commit yet, because another branch has unfinished output in the stream. */
   readonly #blocked = new Set<Scope>();
   readonly #stepControllers = new Map<Scope, AbortController>();
 
@@ -143,20 +151,22 @@ export class Attempt {
     return this.isHandlerRunning || this.replay.root.open.size > 0;
   }
 
-  /** Whether a step has to ask before it begins. */
+  /** Whether a step has to check the budget with the server before it starts. */
   get checksBudget(): boolean {
     const hasRoom = this.replay.records.lastOrder === 0 && performance.now() < this.#hasRoomUntil;
     return (this.#hasBudget && !hasRoom) || this.isSpent;
   }
 
-  /** Reads the records that did not fit into the claim. */
+  /** Loads the task's step records, including the pages that did not fit into the claim. */
   async load(): Promise<void> {
     const { records: first, checkpoint } = this.#saved ?? {};
     this.#saved = undefined;
     if (!first && !checkpoint) return;
+
     const records = first ? await this.outcomes.readRecords(first) : [];
     const error = languageError(records);
     if (error) return this.failWith(error);
+
     this.replay = new Replay({ records, checkpoint: checkpoint?.state }, this.replay.attempt, this.replay.now);
     this.inboxes.restore(this.replay.records);
     for (const { question, state, attempt, order } of this.replay.records.all()) {
@@ -170,7 +180,7 @@ export class Attempt {
     this.outcomes.onEvent(event, news);
   }
 
-  /** From now on the task's methods throw. */
+  /** Ends the attempt. From now on, the task's methods throw `Interrupted`. */
   end(): void {
     this.hasEnded = true;
     this.wakeAll([...this.#wakers.keys()]);
@@ -188,7 +198,7 @@ export class Attempt {
     this.runIn(this.replay.root, () => this.#controller.abort(new Interrupted()));
   }
 
-  /** Ends the handler in order to sleep. Its open operations do not wake the task. */
+  /** Interrupts the handler and parks the task for a fixed time. Its open operations cannot wake the task earlier. */
   parkFor(ms: number): void {
     this.sleepMs = ms;
     this.interrupt("parked");
@@ -202,7 +212,7 @@ export class Attempt {
     if (this.hasEnded || scope?.isAborted) throw new Interrupted();
   }
 
-  /** The scope that the caller is in. */
+  /** Returns the scope in which the caller runs. Throws `Interrupted` if that scope or its try has ended. */
   scope(): Scope {
     const place = currentPlace.getStore();
     const own = place?.attempt === this ? place : undefined;
@@ -217,6 +227,7 @@ export class Attempt {
     return currentPlace.run({ attempt: this, scope, generation: scope.generation }, work);
   }
 
+  // Runs `work` as a new operation, and passes it the record that an earlier attempt stored for the operation, if any.
   async operation<T>(
     operation: Operation,
     work: (scope: Scope, record: StepRecord | undefined) => Promise<T>,
@@ -230,13 +241,15 @@ export class Attempt {
       throw new Interrupted();
     }
     if (this.isFailing && parent === replay.root) throw new Interrupted();
+
     const isAnchored = this.#isAnchored;
     const scope = replay.enter(parent, operation, isAnchored);
     this.#anchor();
     this.changed.notify();
+
     try {
       const isRecognised = replay.recognise(scope, false);
-      // Branches that start together must know of each other before one of them writes or ends.
+      // All branches that start together must be registered before any of them writes output or ends.
       await Promise.resolve();
       if (!isRecognised) await this.#recogniseLater(scope, isAnchored);
       this.throwIfEnded(scope);
@@ -253,12 +266,12 @@ export class Attempt {
     }
   }
 
-  /** Ends operations that have lost a race or whose try is over. */
+  /** Signals and wakes operations that have been aborted, because they lost a race or their step's try ended. */
   aborted(scopes: Scope[], reason: Error = new Interrupted()): void {
     for (const scope of scopes) {
       this.#stepControllers.get(scope)?.abort(reason);
       this.#stepControllers.delete(scope);
-      // At once, so that an event is given back in the commit of the race's winner.
+      // The event is returned immediately, so that this change is stored in the commit of the race's winner.
       if (scope.operation.kind === "event") this.wakeAll(this.inboxes.withdraw(scope, this.replay.records));
     }
     this.wakeAll(scopes);
@@ -273,7 +286,11 @@ export class Attempt {
 
   /** Waits until `wake` is called for the scope and the condition holds. */
   async until(scope: Scope, condition: () => unknown): Promise<void> {
-    for (this.throwIfEnded(scope); !condition(); this.throwIfEnded(scope)) await this.#woken(scope);
+    this.throwIfEnded(scope);
+    while (!condition()) {
+      await this.#woken(scope);
+      this.throwIfEnded(scope);
+    }
   }
 
   wake(scope: Scope): void {
@@ -287,22 +304,28 @@ export class Attempt {
     }
   }
 
-  /** Like `until`, but meanwhile the task may be parked. */
+  /** Like `until`, but marks the operation as waiting, which allows the supervisor to park the task. */
   async wait(scope: Scope, wait: Wait, condition: () => unknown): Promise<void> {
     if (condition()) return;
+
     this.replay.setWait(scope, wait);
     const { contender } = scope;
+
     // In a replay, a child that is being created may turn out to exist and to have ended.
     const isCall = this.#isReplay && contender?.kind === "call";
     if (contender) contender.hasNews = () => condition() || (isCall && this.children.isSending);
     this.changed.notify();
+
     await this.until(scope, condition);
     if (contender) contender.hasNews = undefined;
     this.replay.setWait(scope, undefined);
     this.changed.notify();
   }
 
-  /** A write is often not awaited. So a mistake throws at once, but the task's end does not: a callback would crash of it. */
+  /**
+   * Writes output to the task's stream. Callers often do not await a write, so a programming mistake throws
+   * synchronously. The end of the task only rejects the promise, because an exception would crash a callback.
+   */
   write(output: Output): Promise<void> {
     let scope: Scope;
     try {
@@ -310,24 +333,35 @@ export class Attempt {
     } catch (error) {
       return awaitedLater(Promise.reject(error as Error));
     }
+
     this.replay.write(scope, output);
     this.sendOutbox();
+
     if (this.replay.outbox.isFull) return this.changed.until(() => this.hasEnded || !this.replay.outbox.isFull);
     if (performance.now() - this.#yieldedAt < YIELD_AFTER_MS) return Promise.resolve();
+
     // A handler that awaits nothing else must not starve the connection.
     this.#yieldedAt = performance.now();
     return nextTurn().then(() => this.#anchor());
   }
 
-  /** Has `write` change records, and returns once they are stored with a `step` part. It returns their keys. */
+  /**
+   * Calls `write`, which changes records and returns their keys. Resolves once the server has stored those records
+   * together with a `step` part.
+   */
   async commit(scope: Scope, write: () => string[]): Promise<void> {
     if (!this.replay.mayCommit(scope)) {
       this.#blocked.add(scope);
       // The branch that blocks this one may have to end an operation first.
       this.replay.setOrder(scope, undefined);
       this.#afterLeaving();
-      await this.until(scope, () => this.replay.mayCommit(scope) || !this.#blocked.add(scope));
+      await this.until(scope, () => {
+        if (this.replay.mayCommit(scope)) return true;
+        this.#blocked.add(scope);
+        return false;
+      });
     }
+
     this.throwIfEnded(scope);
     const number = this.replay.commit(scope, write());
     this.#wakeBlocked();
@@ -346,23 +380,27 @@ export class Attempt {
     return this.commit(scope, () => [this.replay.finish(scope, changes).key]);
   }
 
-  /** For an operation that an earlier attempt or task has finished: writes its output if this stream lacks it. */
+  /**
+   * Writes the recorded output of an operation that finished in an earlier attempt, unless the stream already has it.
+   */
   async replayOutput(scope: Scope, record: StepRecord): Promise<void> {
-    if (record.state?.output_omitted && record.attempt === 0)
+    if (record.state?.output_omitted && record.attempt === 0) {
       warn(
         `task ${this.task.id}: step '${record.name}' wrote too much output to store. This retry reuses the step's ` +
           "result, but cannot stream the step's output again",
       );
+    }
     if (this.replay.restoreOutput(scope, record)) await this.commit(scope, () => [scope.key]);
     else this.sendOutbox();
   }
 
-  /** Stores the pending records, and makes no output final. The total `charged` travels in the same frame. */
+  /** Stores the pending records without making any output final. The total `charged` is sent in the same request. */
   save(scope: Scope, charged?: string): Promise<void> {
     this.#wakeBlocked();
     return this.#stored(scope, this.replay.save(charged));
   }
 
+  // Flags the records in this scope that the replay has not reached, and warns about them.
   reportLeftBehind(scope: Scope): void {
     const names = this.replay.leaveBehind(scope).map(({ name, key }) => `'${name || key}'`);
     if (names.length === 0) return;
@@ -374,7 +412,7 @@ export class Attempt {
     this.replay.save();
   }
 
-  /** Sends what people would miss while a step takes long. */
+  /** Sends pending records and log lines periodically, so that people can follow a long step. */
   reportProgress(): void {
     const { replay } = this;
     if (this.hasEnded) return;
@@ -392,7 +430,10 @@ export class Attempt {
     await this.endingIfLost(this.transport.send(action, { ...this.claim, ...fields }));
   }
 
-  /** The answer to a request that needs the claim, or nothing if that is lost. */
+  /**
+   * Returns the response to a request that needs the claim. If the claim is lost, it interrupts the attempt and returns
+   * `undefined`.
+   */
   async endingIfLost<T>(request: Promise<T>): Promise<T | undefined> {
     try {
       return await request;
@@ -403,7 +444,7 @@ export class Attempt {
     }
   }
 
-  /** Returns once the server has all output, records and log lines, or has refused some. */
+  /** Resolves once the server has stored all output, records and log lines, or has rejected a request. */
   async flush(): Promise<void> {
     const { replay } = this;
     while (replay.records.hasPending || !replay.logs.isEmpty) replay.save();
@@ -422,8 +463,9 @@ export class Attempt {
       for (let next: typeof first | undefined = first; next; next = outbox.take()) {
         await this.send(...next);
         outbox.acknowledge();
-        const stored = this.#committing.findIndex(([number]) => number > outbox.storedCommits);
-        this.wakeAll(this.#committing.splice(0, stored === -1 ? Infinity : stored).map(([, scope]) => scope));
+        const firstUnstored = this.#committing.findIndex(({ commitNumber }) => commitNumber > outbox.storedCommits);
+        const storedCommits = this.#committing.splice(0, firstUnstored === -1 ? Infinity : firstUnstored);
+        this.wakeAll(storedCommits.map(({ scope }) => scope));
         this.changed.notify();
       }
     } catch (error) {
@@ -437,12 +479,16 @@ export class Attempt {
     this.interrupt("lost");
   }
 
-  /** A listener on a shared emitter runs outside the handler's context. Its write belongs to the only running step. */
+  /**
+   * Finds the scope for a write from outside the handler's async context, such as a listener on a shared emitter. The
+   * write is attributed to the running step if there is exactly one.
+   */
   #scopeOfOutsideWrite(): Scope {
     const root = this.scope();
     if (root.open.size === 0) return root;
     const [only, other] = this.replay.working;
     if (only?.operation.kind === "step" && only.order === undefined && !other) return only;
+
     // An exception in such a listener would end the process.
     this.failWith(
       new Fatal(
@@ -450,26 +496,40 @@ export class Attempt {
           "the step, wrap the callback with Node's AsyncResource.bind()",
       ),
     );
+
     throw new Interrupted();
   }
 
-  async #stored(scope: Scope, number: number): Promise<void> {
-    this.#committing.push([number, scope]);
+  async #stored(scope: Scope, commitNumber: number): Promise<void> {
+    this.#committing.push({ commitNumber, scope });
     this.sendOutbox();
-    await this.until(scope, () => this.replay.outbox.storedCommits >= number);
+    await this.until(scope, () => this.replay.outbox.storedCommits >= commitNumber);
   }
 
   async #recogniseLater(scope: Scope, isAnchored: boolean): Promise<void> {
     await nextTurn();
-    if (!isAnchored && !scope.among?.namesakes.isDecided && (this.#namesakeWaits += 1) <= NAMESAKE_WAITS_MAX) {
-      const end = performance.now() + NAMESAKES_MS;
-      while (!scope.among?.namesakes.isDecided && (await this.changed.wait(end - performance.now())));
-      if (scope.among?.namesakes.isDecided) this.#namesakeWaits -= 1;
+    const isDecided = (): boolean => scope.among?.namesakes.isDecided ?? false;
+
+    if (!isAnchored && !isDecided()) {
+      this.#namesakeWaits += 1;
+      if (this.#namesakeWaits <= NAMESAKE_WAITS_MAX) {
+        const deadline = performance.now() + NAMESAKES_MS;
+        while (!isDecided()) {
+          const wasNotified = await this.changed.wait(deadline - performance.now());
+          if (!wasNotified) break;
+        }
+        // Only the waits that were in vain count against the limit.
+        if (isDecided()) this.#namesakeWaits -= 1;
+      }
     }
+
     this.replay.recognise(scope, true);
   }
 
-  /** What begins before the microtasks run out follows from an operation, and so begins at the same point in a replay. */
+  /**
+   * Marks the time until the microtask queue is empty as deterministic. An operation that starts in this time directly
+   * follows another operation, and therefore starts at the same point in a replay.
+   */
   #anchor(): void {
     if (this.#isAnchored) return;
     this.#isAnchored = true;
@@ -478,7 +538,7 @@ export class Attempt {
 
   #afterLeaving(): void {
     const next = this.replay.nextToLeave;
-    // Later, so that the branch which goes on now has begun its next operation by then.
+    // The wake-up is delayed, so that the branch that continues now starts its next operation first.
     if (next && this.#wakers.has(next)) setImmediate(() => this.wake(next));
     this.#wakeBlocked();
     this.changed.notify();

@@ -1,4 +1,5 @@
-// The steps with which a handler leaves work for later: children that it does not await, instructions and schedules.
+// Implements the steps that start work without waiting for it: background child tasks, instructions posted to a
+// conversation, and schedules. Setting a conversation's title is also here.
 
 import { pathOf } from "../client/api.js";
 import { declare } from "../client/declarations.js";
@@ -34,7 +35,7 @@ const taskPath = ({ task }: Attempt): string => pathOf("tasks", task.id);
 const schedulePath = (attempt: Attempt, name: string): string =>
   pathOf("schedules", name).replace("/api/v1", taskPath(attempt));
 
-/** Whether Muster has refused a request because its task is in no conversation, which no further try can change. */
+/** Whether the server rejected a request because the task is not in a conversation. Retrying cannot fix that. */
 const lacksConversation = (error: unknown): boolean =>
   error instanceof MusterError && error.code === "invalid_payload" && error.details.field === "conversation";
 
@@ -45,6 +46,7 @@ export async function start(
   { id, stream, ...rest }: CallOptions,
 ): Promise<string> {
   if (stream) throw new Fatal(ONLY_CALLS_STREAM);
+
   const { target, type, options, recordedAs } = addressed(callee, rest);
   warnOfOwnKey(rest);
   const input = checkedJson("a child's input", given);
@@ -60,7 +62,8 @@ export async function start(
   const identity = { name: `start ${recordedAs}`, id: `${id || digest(identityOf(input, options.files))}${ID_SUFFIX}` };
   const operation = { ...operationOf(identity, []), variant: id ? undefined : variantOf(recordedAs, options) };
   const { child, request } = (await runOnce(attempt, operation, create, {})) as Started;
-  // In a retry, the step's result names the child of an earlier task.
+
+  // In a retry, the step's recorded result names the child of the earlier task, so the current child is preferred.
   return recordedChild(attempt, request) ?? child;
 }
 
@@ -78,9 +81,11 @@ export async function post(
     try {
       await attempt.api.request("POST", `${taskPath(attempt)}/turns${query}`, { ...turn, key });
     } catch (error) {
-      if (lacksConversation(error))
+      if (lacksConversation(error)) {
         throw new Fatal("this task is not part of a conversation: pass `conversation` to specify where to post");
-      // An attempt that was lost before its record has posted this, in other words.
+      }
+      // A mismatch means that an earlier attempt posted the instruction with different text, and was lost before it
+      // recorded the step.
       if (!(error instanceof MusterError && error.code === "idempotency_mismatch") || options.key) throw error;
     }
   }
@@ -113,16 +118,20 @@ export async function schedule(
   input: unknown,
   terms: ofSchedules.ScheduleTerms,
 ): Promise<unknown> {
-  if ("user" in terms)
+  if ("user" in terms) {
     throw new Fatal(
       "task.schedule() does not accept `user`, because the schedule always belongs to the task's end user",
     );
+  }
+
   const request: Fields = ofSchedules.scheduleRequest(target, checkedJson("a schedule's input", input), terms);
   const path = schedulePath(attempt, name);
+
   const readStored = async (): Promise<unknown> => {
     const stored = await ofSchedules.listSchedules(attempt.api, `${taskPath(attempt)}/schedules`);
     return stored.find((one) => one.name === name);
   };
+
   const put = (): Promise<unknown> => {
     checkedJson("a schedule", request);
     return declare(attempt.api, path, request, readStored);
@@ -132,7 +141,7 @@ export async function schedule(
 
 export function schedules(attempt: Attempt): Promise<unknown> {
   const read = (): Promise<unknown> => ofSchedules.listSchedules(attempt.api, `${taskPath(attempt)}/schedules`);
-  // With an id, parallel lists are only numbered.
+  // The fixed id makes a replay match parallel calls by their position alone.
   return libraryStep(attempt, { name: "list schedules", id: "schedules" }, read, []);
 }
 

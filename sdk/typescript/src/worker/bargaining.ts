@@ -1,21 +1,23 @@
-// Chooses the next move of a buyer or a seller. It does no I/O, and its amounts are millionths.
+// Chooses the next move of a buyer or a seller in a price negotiation. It does no I/O. All amounts are in millionths.
 //
-// An acceptance signs the mean of both sides' latest offers. So each side counters with an amount that keeps this mean within
-// its own bound, and the other side can accept nothing worse.
+// The agreed price is the mean of both sides' latest offers. Each side therefore chooses a counter-offer that keeps
+// this mean within its own limit, so that the other side cannot accept a worse price.
 
 const BUYER_OFFERS_MAX = 3;
 const SELLER_OFFERS_MAX = 4;
 
-/** Where a negotiation stands. */
+/** The current state of a negotiation. */
 export interface Standing {
-  /** The latest offers of the buyer and the seller, and how many each has made. */
+  /** The buyer's latest offer. */
   bid: bigint;
+  /** The seller's latest offer, if the seller has made one. */
   ask: bigint | undefined;
+  /** How many offers the buyer and the seller have made. */
   bids: number;
   asks: number;
   /** An unsigned offer cannot be accepted. */
   isBidSigned: boolean;
-  /** The highest offer that the server takes. */
+  /** The highest amount that the server allows in an offer. */
   amountMax: bigint | undefined;
 }
 
@@ -39,8 +41,10 @@ export function buyerMove(standing: Standing, limit: bigint): Move {
 export function sellerMove(standing: Standing, price: bigint, floor: bigint): Move {
   const { bid, ask, asks, isBidSigned } = standing;
   if (isBidSigned && currentPrice(standing) >= (ask === undefined ? price : floor)) return { kind: "accept" };
-  // The first counter stays low enough for the buyer to bring the mean back to its own offer or the floor.
-  const amount = max(2n * floor - bid, ask === undefined ? min(price, 2n * max(bid, floor)) : 0n);
+
+  // The first counter-offer stays low enough for the buyer to bring the mean back to its own offer or to the floor.
+  const openingAsk = ask === undefined ? min(price, 2n * max(bid, floor)) : 0n;
+  const amount = max(2n * floor - bid, openingAsk);
   if (asks < SELLER_OFFERS_MAX && mayOffer(standing, amount)) return { kind: "counter", amount };
   return { kind: "reject", reason: "the offer is too low" };
 }

@@ -1,4 +1,5 @@
-// Runs children: one with `call`, or one for each of many inputs with `map`.
+// Implements `task.call`, which runs one child task, and `task.map`, which runs one child task for each input. Each
+// child has a step record, through which a replay finds the same child again.
 
 import { pathOf } from "../client/api.js";
 import type { TaskFailed } from "../client/errors.js";
@@ -19,11 +20,11 @@ import { Relay } from "./relay.js";
 import { orderOutcome } from "./rivals.js";
 import type { Scope } from "./scope.js";
 
-/** The server's default for one task's open children. */
+/** The server's default limit on the open children of one task. */
 const MAP_LIMIT = 1_000;
-/** A pull ends with the result that passes this size, so that its commit fits a request. */
+/** A batch of `map` results ends at the first result that exceeds this size, so that its commit fits in one request. */
 const PULL_CHARS = 128 * 1024;
-/** About the size of a record without its result. */
+/** The approximate size of a record without its result. */
 const RECORD_CHARS = 600;
 
 /** The options of a child task. */
@@ -63,21 +64,25 @@ const taskPart = ({ id, capability, status }: Child): Part => ({
   status,
 });
 
-/** A child's failure is final even if it has ended a try, since the next try would find the same child. */
+/** Whether a call has ended. A failed call counts too, because another try would find the same failed child. */
 const isOver = (record: StepRecord | undefined): record is StepRecord & { status: "completed" | "caught" | "failed" } =>
   record?.status === "completed" || record?.status === "caught" || record?.status === "failed";
 
-/** @internal */
+/**
+ * Returns a hash that distinguishes calls to the same agent id, whose record keys omit the capability and the agreement.
+ * @internal
+ */
 export function variantOf(recordedAs: string, { capability, agreement_id }: TaskOptions): string | undefined {
   return isId(recordedAs) ? digest([capability, agreement_id]) : undefined;
 }
 
 function checkInput(record: StepRecord | undefined, asked: string, name: string): void {
-  if (record?.digest && record.digest !== asked)
+  if (record?.digest && record.digest !== asked) {
     throw new ReplayDiverged(
       `the call '${name}' differs from the call that an earlier attempt made with the same id. A replay must ` +
         "use the same target and input. Compute any changing value, such as a timestamp, in a step",
     );
+  }
 }
 
 /** A replay finds a child by the key that the library generates, which therefore replaces the caller's key. */
@@ -85,7 +90,10 @@ export function warnOfOwnKey({ key }: Pick<TaskOptions, "key">): void {
   if (key) warnOnce("The `key` option has no effect on a child task, so it does not prevent duplicates.");
 }
 
-/** The key makes a lost answer harmless. A call that was withdrawn needs another. */
+/**
+ * Builds the request that creates a child. Its idempotency key makes it safe to repeat. A call that was withdrawn gets
+ * a new key, so that it does not find its cancelled child.
+ */
 function requestOf(task: Fields, key: string, record: StepRecord | undefined): Creation["request"] {
   const suffix = record?.status === "withdrawn" ? `-${record.tries}` : "";
   const continues = record?.status === "pending" || (record?.status === "withdrawn" && record.attempt);
@@ -95,6 +103,7 @@ function requestOf(task: Fields, key: string, record: StepRecord | undefined): C
   };
 }
 
+// Returns the record fields that describe the outcome of a child that has ended.
 async function endOf({ api }: Attempt, child: Child, knownText?: string): Promise<Changes> {
   if (child.status !== "completed") return { status: "caught", error: child.error };
   const { output } = child.output_omitted ? await api.request<TaskView>("GET", pathOf("tasks", child.id)) : child;
@@ -114,7 +123,10 @@ async function create(attempt: Attempt, scope: Scope, request: Creation["request
   return created as Child;
 }
 
-/** Continues the relay of an earlier attempt. A retry has another stream, and so relays from the start. */
+/**
+ * Restores how much of the child's output an earlier attempt has copied to this task's stream. A retry is a new task
+ * with its own stream, so it copies from the start.
+ */
 function restoreRelay(scope: Scope, task: Fields, record: StepRecord | undefined): void {
   scope.state.relayed = 0;
   if (record?.status !== "waiting" || !record.child || !record.attempt) return;
@@ -129,6 +141,7 @@ async function awaitEnd(attempt: Attempt, scope: Scope, id: string, streams: boo
   outcomes.listen(`child:${id}`, () => attempt.wake(scope));
   attempt.children.watch();
   const relay = streams && !attempt.isCheck ? new Relay(attempt, scope, id) : undefined;
+
   try {
     await (relay?.follow() ?? attempt.wait(scope, { children: [id] }, () => outcomes.child(id)));
     await orderOutcome(attempt, scope, outcomes.timeOf(`child:${id}`));
@@ -136,24 +149,29 @@ async function awaitEnd(attempt: Attempt, scope: Scope, id: string, streams: boo
   } finally {
     relay?.close();
   }
+
   return outcomes.child(id) as Child;
 }
 
 async function run(attempt: Attempt, scope: Scope, task: Fields, record: StepRecord | undefined): Promise<void> {
   const { outcomes, replay } = attempt;
   if (task.stream) restoreRelay(scope, task, record);
+
   let id = record?.status === "waiting" ? record.child : undefined;
   if (!id) {
     const child = await create(attempt, scope, requestOf(task, scope.key, record));
     id = child.id;
     await attempt.begin(scope, { child: id }, taskPart(child));
   }
+
   const text = record?.state?.text;
-  // A call from a checkpoint has no digest, and no claim brings its child's end. With a text it has its order already.
+  // A call that was imported from an older library's checkpoint has no digest, and the claim does not include its
+  // child's outcome. If the checkpoint has the child's text, the call's `order` is already set.
   if (record?.status === "waiting" && !record.digest) {
     const child = await attempt.api.request<TaskView>("GET", pathOf("tasks", id));
     if (hasEnded(child)) outcomes.childEnded(child);
   }
+
   const child = await awaitEnd(attempt, scope, id, Boolean(task.stream));
   const end = await endOf(attempt, child, text);
   if (text === undefined) await attempt.finish(scope, end, taskPart(child));
@@ -166,17 +184,21 @@ export function call(
   given: unknown,
   { id, stream, ...rest }: CallOptions,
 ): Promise<unknown> {
-  // Such a task has no attempts, and only a new attempt can take back what a lost child had written.
-  if (stream && attempt.claim.attempt === undefined)
+  // A task that was sent directly to an agent has no attempts. Only a new attempt can retract output that was copied
+  // from a child whose worker was lost.
+  if (stream && attempt.claim.attempt === undefined) {
     throw new Fatal(
       "the `stream` option works only in queued tasks. This task was sent directly to the agent, so " +
         "remove `stream` from task.call()",
     );
+  }
+
   const { target, type, options, recordedAs } = addressed(callee, rest);
   warnOfOwnKey(rest);
   const input = checkedJson("a call's input", given);
   const identity = identityOf(input, options.files);
   const name = asText(id || `${recordedAs}:${digest(identity)}`);
+
   const operation = {
     kind: "call",
     name: `call:${name}`,
@@ -184,7 +206,9 @@ export function call(
     digest: digest([recordedAs, identity]),
     variant: id ? undefined : variantOf(recordedAs, options),
   } as const;
+
   const task = { ...taskRequest(target, input, options, Boolean(type)), ...(stream && { stream: true }) };
+
   const output = attempt.operation(operation, async (scope, earlier) => {
     checkInput(earlier, operation.digest, name);
     if (isOver(earlier)) await attempt.replayOutput(scope, earlier);
@@ -195,30 +219,34 @@ export function call(
     attempt.replay.noteFailure(scope, error);
     throw error;
   });
+
   return type ? output.then((json) => decodeOutput(type, json)) : output;
 }
 
 /**
- * The children of one `map`. It commits only while the handler waits for its next results, in an operation called a
- * *pull*. So the handler may write and run other operations between two results.
+ * Runs the children of one `task.map`. Each wait of the handler for its next batch of results is an operation, called a
+ * pull. Records are committed only during a pull, so the handler can write output and run other operations between two
+ * results.
  */
 class Mapping {
   readonly #attempt: Attempt;
   readonly #parent: Scope;
   readonly #key: string;
   readonly #digests: string[];
-  /** The key of a map to an agent's id lacks the capability and the agreement, so its records have them. */
+  /**
+   * The key of a map to an agent's id omits the capability and the agreement, so each record stores their hash here.
+   */
   readonly #state: State;
   readonly #capability: string | undefined;
-  /** The inputs that have no child yet, the next one last. */
+  /** The indexes of the inputs that have no child yet, in reverse order. */
   readonly #unbegun: number[] = [];
-  /** By the child's id. */
+  /** The input index of each open child, by the child's id. */
   readonly #open = new Map<string, number>();
-  /** By the pull that has yielded them in an earlier attempt. */
+  /** The input indexes that each pull yielded in an earlier attempt, by the number of the pull. */
   readonly #recorded = new Map<number, number[]>();
   #lastRecordedPull = 0;
   #unended = 0;
-  readonly #created: [number, Child | Error][] = [];
+  readonly #created: { index: number; outcome: Child | Error }[] = [];
   readonly #ended: string[] = [];
   #pulling: Scope | undefined;
   isClosed = false;
@@ -247,7 +275,7 @@ class Mapping {
     return this.#attempt.replay.records.get(this.#keyOf(index)) as StepRecord;
   }
 
-  /** The places of the inputs whose children have ended next. */
+  /** Waits for more children to end, and returns the indexes of their inputs. */
   pull(number: number): Promise<number[]> {
     const name = `${this.#key.slice(this.#parent.key.length + 1)}/pull`;
     const work = (scope: Scope): Promise<number[]> =>
@@ -266,7 +294,9 @@ class Mapping {
     if (record?.state?.variant && record.state.variant !== this.#state.variant) this.#diverge();
     const pull = record?.state?.pull ?? 0;
     if (isOver(record)) {
-      if (!this.#recorded.get(pull)?.push(index)) this.#recorded.set(pull, [index]);
+      const indexes = this.#recorded.get(pull) ?? [];
+      indexes.push(index);
+      this.#recorded.set(pull, indexes);
       this.#lastRecordedPull = Math.max(this.#lastRecordedPull, pull);
     } else if (record?.status === "waiting" && record.child) {
       this.#unended += 1;
@@ -304,7 +334,10 @@ class Mapping {
     const records = indexes.map((index) => this.record(index));
     const unwritten = records.filter(({ marks }) => !marks);
     this.#attempt.replay.setOrder(scope, records.at(-1)?.order);
-    for (const record of records.slice(-1)) scope.contender?.restore(record);
+
+    const lastRecord = records.at(-1);
+    if (lastRecord) scope.contender?.restore(lastRecord);
+
     scope.final = records.flatMap(({ marks, output = [] }) => (marks ? output : []));
     scope.held = unwritten.flatMap(({ output = [] }) => output);
     if (unwritten.length > 0) await this.#attempt.commit(scope, () => unwritten.map(({ key }) => key));
@@ -330,10 +363,11 @@ class Mapping {
       const key = this.#keyOf(index);
       const task = this.taskOf(this.inputs[index]);
       const done = (outcome: Child | Error): void => {
-        this.#created.push([index, outcome]);
+        this.#created.push({ index, outcome });
         this.#wake();
       };
       const isWanted = (): boolean => !this.isClosed && !this.#parent.isAborted;
+
       this.#attempt.children.create({
         request: requestOf(task, key, this.#attempt.replay.records.get(key)),
         done,
@@ -345,13 +379,20 @@ class Mapping {
   async #commitCreated(scope: Scope): Promise<void> {
     const { replay } = this.#attempt;
     const created = this.#created.splice(0);
-    const children = created.flatMap(([index, child]) => (child instanceof Error ? [] : [[index, child] as const]));
-    // A lost attempt may have created a child under this key for another map.
-    for (const [, { capability }] of children)
-      if (this.#capability && capability.trim().toLowerCase() !== this.#capability) this.#diverge();
-    const write = ([index, child]: (typeof children)[number]): string => {
-      const [key, name] = [this.#keyOf(index), `${asText(this.id || this.target)}[${index}]`];
+    const children = created.flatMap(({ index, outcome }) =>
+      outcome instanceof Error ? [] : [{ index, child: outcome }],
+    );
+
+    // An attempt that was lost may have created a child under this key for another map.
+    for (const { child } of children) {
+      if (this.#capability && child.capability.trim().toLowerCase() !== this.#capability) this.#diverge();
+    }
+
+    const write = ({ index, child }: (typeof children)[number]): string => {
+      const key = this.#keyOf(index);
+      const name = `${asText(this.id || this.target)}[${index}]`;
       const tries = (replay.records.get(key)?.tries ?? 0) + 1;
+
       const own = {
         kind: "call",
         name,
@@ -360,13 +401,17 @@ class Mapping {
         tries,
         started_ms: replay.now(),
       } as const;
+
       scope.held.push(taskPart(child));
       this.#watch(index, child.id);
       return replay.put(this.#parent, key, { ...own, status: "waiting", state: this.#state }).key;
     };
+
     if (children.length > 0) await this.#attempt.commit(scope, () => children.map(write));
-    const refusal = created.find(([, child]) => child instanceof Error);
-    if (refusal) throw refusal[1] as Error;
+
+    for (const { outcome } of created) {
+      if (outcome instanceof Error) throw outcome;
+    }
   }
 
   #orderFirstEnd(scope: Scope): Promise<void> {
@@ -377,34 +422,43 @@ class Mapping {
 
   async #commitEnded(scope: Scope, pull: number): Promise<number[]> {
     const { replay, outcomes } = this.#attempt;
-    const ends: [number, Child, Changes][] = [];
+    const ends: { index: number; child: Child; end: Changes }[] = [];
     const { contender } = scope;
     if (contender) await this.#orderFirstEnd(scope);
-    // In a race, another branch may come between any two children.
-    for (let chars = 0; this.#ended.length > 0 && chars < PULL_CHARS && !(contender && ends.length > 0); ) {
+
+    let chars = 0;
+    while (this.#ended.length > 0 && chars < PULL_CHARS) {
+      // In a race, a pull yields only one result, because another branch may come between any two children.
+      if (contender && ends.length > 0) break;
+
       const child = outcomes.child(this.#ended.shift() ?? "") as Child;
       const end = await endOf(this.#attempt, child);
-      ends.push([this.#open.get(child.id) ?? 0, child, end]);
+      ends.push({ index: this.#open.get(child.id) ?? 0, child, end });
       this.#open.delete(child.id);
       chars += RECORD_CHARS + JSON.stringify(end).length;
     }
+
     this.#unended -= ends.length;
     this.#createMore();
-    const write = ([index, child, end]: (typeof ends)[number]): string => {
+
+    const write = ({ index, child, end }: (typeof ends)[number]): string => {
       const ending = replay.ending();
       scope.held.push(taskPart(child));
       replay.setOrder(scope, ending.order);
+
       const state = {
         ...this.#state,
         ...end.state,
         pull,
         ...(contender && { at: contender.position(replay.now()).time }),
       };
+
       const changes = { ...end, ...ending, output: [taskPart(child)], state };
       return replay.put(this.#parent, this.#keyOf(index), changes).key;
     };
+
     await this.#attempt.commit(scope, () => ends.map(write));
-    return ends.map(([index]) => index);
+    return ends.map(({ index }) => index);
   }
 }
 
@@ -426,8 +480,10 @@ export async function* map(
   if (stream) throw new Fatal(ONLY_CALLS_STREAM);
   const { target, type, options, recordedAs } = addressed(callee, rest);
   warnOfOwnKey(rest);
-  if (typeof limit !== "number" || !(limit >= 1))
+  if (typeof limit !== "number" || !(limit >= 1)) {
     throw new Fatal("the `limit` of task.map() must be a number that is 1 or more");
+  }
+
   const inputs = [...given];
   const mapping = new Mapping(
     attempt,
@@ -438,14 +494,17 @@ export async function* map(
     (input) => taskRequest(target, input, options, Boolean(type)),
     options,
   );
+
   try {
-    for (let [pull, left] = [1, inputs.length]; left > 0; pull += 1) {
+    let remaining = inputs.length;
+    for (let pull = 1; remaining > 0; pull += 1) {
       for (const index of await mapping.pull(pull)) {
         const record = mapping.record(index);
         const end =
           record.status === "completed" ? { output: decodeResult(record) } : { error: new ChildFailed(record.error) };
-        left -= 1;
-        yield { index, input: inputs[index], ...(type && !end.error ? await typedEnd(type, end.output) : end) };
+        remaining -= 1;
+        const result = type && !end.error ? await typedEnd(type, end.output) : end;
+        yield { index, input: inputs[index], ...result };
       }
     }
   } finally {

@@ -1,4 +1,5 @@
-// The agent's channel on one WebSocket, which reconnects and repeats what was not answered.
+// The worker's WebSocket connection to the server, which speaks the Phoenix channel protocol. It reconnects
+// automatically, and resends requests that got no reply.
 
 import { setImmediate as nextTurn } from "node:timers/promises";
 import WebSocket from "ws";
@@ -15,7 +16,7 @@ const FIRST_CONNECTS_MAX = 6;
 const PING_MS = 1_000;
 /** The server closes a socket that is silent for this long, so that a blocked worker gets no more tasks. */
 export const SILENCE_MS = 5_000;
-/** A dead node must be noticed within the 20 seconds for which its claims are kept. */
+/** The worker must detect a dead node within 20 seconds, because the cluster keeps its claims only for that long. */
 const UNANSWERED_PINGS_MAX = 14;
 
 interface Reply {
@@ -50,26 +51,38 @@ export class Channel {
     this.#listener = listener;
   }
 
-  /** Stays connected until it is closed or refused. */
+  /** Keeps reconnecting until `close` is called. Rejects if the server refuses the worker. */
   async run(): Promise<void> {
-    let [hasJoined, wasRefused, logged] = [false, false, ""];
+    let hasJoined = false;
+    let wasRefused = false;
+    let logged = "";
+
     for (let failures = 0; !this.#isClosed; failures += 1) {
       const error = await this.#api.key.current().then(
         (key) => this.#connect(key),
         (error: unknown) => new Unavailable(`the \`key\` function failed: ${String(error)}`, "unreachable"),
       );
       if (this.#isClosed) return;
+
       if (this.isReady) {
         console.warn("the connection to Muster was lost; reconnecting");
-        [failures, hasJoined, wasRefused, logged] = [0, true, false, ""];
+        failures = 0;
+        hasJoined = true;
+        wasRefused = false;
+        logged = "";
       } else if (hasJoined && error instanceof Unavailable && error.message !== logged) {
         logged = error.message;
         console.warn(logged);
       }
+
       this.#disconnect();
+
+      // A key that comes from a function may have expired, so the first rejection is followed by a try with a fresh key.
       const asksAgain: boolean = error instanceof Unauthorized && this.#api.key.isRenewable && !wasRefused;
       wasRefused ||= asksAgain;
-      if (!(error instanceof Unavailable || asksAgain) || (!hasJoined && failures >= FIRST_CONNECTS_MAX)) throw error;
+      const isRetryable = error instanceof Unavailable || asksAgain;
+      const hasNeverConnected = !hasJoined && failures >= FIRST_CONNECTS_MAX;
+      if (!isRetryable || hasNeverConnected) throw error;
       await backOff(failures);
     }
   }
@@ -83,9 +96,10 @@ export class Channel {
     return this.#changed.until(() => this.isReady);
   }
 
-  /** Gives up, with nothing, once the connection has been lost so often before the reply. */
+  /** Sends a request until it gets a reply. Returns `undefined` after `disconnectsMax` lost connections. */
   async push(event: string, payload: string, disconnectsMax = Infinity): Promise<Fields | undefined> {
-    for (let [failures, disconnects] = [0, 0]; ; failures += 1) {
+    let disconnects = 0;
+    for (let failures = 0; ; failures += 1) {
       if (!this.isReady) await this.ready();
       if (disconnects >= disconnectsMax) return undefined;
       try {
@@ -101,10 +115,13 @@ export class Channel {
   async pushOnce(event: string, payload: string): Promise<Fields> {
     if (this.#mayBeClosed) await readSockets();
     if (this.#socket?.readyState !== WebSocket.OPEN) throw this.#api.unreachable("disconnected");
-    const ref = String((this.#pushes += 1));
+
+    this.#pushes += 1;
+    const ref = String(this.#pushes);
     const reply = new Deferred<Reply>();
     this.#replies.set(ref, reply);
     this.#socket.send(`${JSON.stringify(["1", ref, this.#topic, event]).slice(0, -1)},${payload}]`);
+
     const { status, response } = await reply.promise.finally(() => this.#replies.delete(ref));
     if (status === "ok") return response;
     throw socketRefusal(response);
@@ -118,18 +135,22 @@ export class Channel {
     return performance.now() - this.#pingedAt > SILENCE_MS - PING_MS;
   }
 
-  /** Serves one connection, and returns why it has ended. */
+  /** Serves one connection, and returns the reason why it ended. */
   async #connect(key: string): Promise<Error> {
     const api = this.#api;
     if (this.#isClosed) return api.unreachable("disconnected");
+
     const { promise, resolve: end } = new Deferred<Error>();
     const url = `${api.url.replace("http", "ws")}/socket/agent/websocket?vsn=2.0.0`;
-    const socket = (this.#socket = new WebSocket(url, {
+    const socket = new WebSocket(url, {
       ...socketOptions(url),
       headers: headersWith(key),
       handshakeTimeout: 5_000,
       perMessageDeflate: false,
-    }));
+    });
+
+    this.#socket = socket;
+
     let unansweredPings = 0;
     this.#pingedAt = performance.now();
     const ping = async (): Promise<void> => {
@@ -139,21 +160,26 @@ export class Channel {
       if (unansweredPings > UNANSWERED_PINGS_MAX) socket.terminate();
       else if (socket.readyState === WebSocket.OPEN) socket.ping();
     };
+
     const pinging = setInterval(() => void ping(), PING_MS);
+
     socket.on("pong", () => (unansweredPings = 0));
     socket.on("open", () => void this.#join().catch(end));
     socket.on("message", (frame: Buffer) => this.#receive(frame.toString()));
     socket.on("error", ({ message, code }: NodeJS.ErrnoException) => end(api.unreachable(message || String(code))));
     socket.on("close", () => end(api.unreachable("disconnected")));
+
     socket.on("unexpected-response", (_, response) => {
       const { statusCode } = response;
-      if (statusCode !== 401 && statusCode !== 403)
+      if (statusCode !== 401 && statusCode !== 403) {
         return end(api.unreachable(`the WebSocket connection failed: HTTP ${statusCode}`));
+      }
       void describeRefusal(response).then((why) => {
         const message = `Muster rejected this key (${why}): set MUSTER_KEY to a valid agent key that has all scopes.`;
         end(new Unauthorized(message, "unauthorized"));
       });
     });
+
     return promise.finally(() => clearInterval(pinging));
   }
 

@@ -1,4 +1,5 @@
-// Takes payment for a task: its declared price, or parts of its `up_to`.
+// Takes payment for a task: either the price that its handler declares, or `task.charge` amounts up to its `up_to`
+// limit.
 
 import { toDecimal, toMicros } from "../client/amounts.js";
 import type { Amount } from "../client/options.js";
@@ -12,43 +13,51 @@ import { replayed, requestOperation, retryOrThrow } from "./steps.js";
 /** An agent cannot pay itself. */
 const isOwnTask = ({ task }: Attempt): boolean => task.client_agent_id === task.provider_agent_id;
 
-/** The server refuses unpaid tasks, but this one may have been submitted before the price was declared. */
+/**
+ * Throws unless the escrow covers the price. The server rejects unpaid tasks, but this task may have been submitted
+ * before the price was declared.
+ */
 export function requirePrice(attempt: Attempt, price: bigint): void {
   const { task, replay } = attempt;
   if (attempt.isCheck || task.agreement_id || isOwnTask(attempt)) return;
+
   // A raised price does not apply to work that has begun.
   if (task.escrow === "held" && replay.records.inside(ROOT).length > 0) return;
+
   const held = task.escrow === "held" ? toMicros(task.price ?? 0) : 0n;
-  if (held < price)
+  if (held < price) {
     throw new Fatal(
       `the price of '${task.capability}' is ${toDecimal(price)}, but this task has ${toDecimal(held)} ` +
         `in escrow: submit the task with a price of ${toDecimal(price)}, or negotiate a deal`,
     );
+  }
 }
 
 function refusalOf({ task }: Attempt, charged: bigint, amount: bigint): Fatal | undefined {
   const refused = `cannot charge ${toDecimal(amount)}`;
   if (!task.up_to) return new Fatal(`${refused}: the client must set \`up_to\` when it submits the task`);
   const left = toMicros(task.up_to) - charged;
-  return amount > left
-    ? new Fatal(`${refused}: only ${toDecimal(left)} of the task's \`up_to\` limit is left`)
-    : undefined;
+  if (amount <= left) return undefined;
+  return new Fatal(`${refused}: only ${toDecimal(left)} of the task's \`up_to\` limit is left`);
 }
 
 export async function charge(attempt: Attempt, given: Amount): Promise<void> {
   const amount = checkedAmount("a charge", given);
   const about = toDecimal(amount);
-  // The key leaves the amount out, or a replay that computes another one would pay again.
+
+  // The record's key omits the amount. Otherwise a replay that computes a different amount would charge again.
   const operation = {
     ...requestOperation({ name: "charge", about, isEffect: true }),
     name: "charge",
     label: `charge ${about}`,
   };
+
   await attempt.operation(operation, async (scope, record) => {
     if (isFinished(record)) return replayed(attempt, scope, record);
     if (scope.contender) await orderStep(attempt, scope, scope.contender);
     attempt.throwIfEnded(scope);
-    // Nothing is awaited from here to `save`, so that no frame can have the record without the total, or the reverse.
+
+    // Nothing is awaited between here and `save`, so that the record and the new total are always sent together.
     const isFree = isOwnTask(attempt);
     if (!isFree) {
       const charged = toMicros(attempt.task.charged ?? 0);
@@ -56,6 +65,7 @@ export async function charge(attempt: Attempt, given: Amount): Promise<void> {
       if (refusal) return retryOrThrow(attempt, scope, refusal, {});
       attempt.task.charged = toDecimal(charged + amount);
     }
+
     attempt.replay.finish(scope, { status: "completed" });
     return attempt.save(scope, isFree ? undefined : attempt.task.charged);
   });

@@ -1,4 +1,5 @@
-// Reads the checkpoint of a task that an older library has parked, as step records.
+// Converts the checkpoint of a task that an older library has parked into step records. Older libraries saved their
+// progress as one checkpoint document.
 
 import { asText, type Fields, type Part } from "../client/values.js";
 import { encodeResult } from "./encoding.js";
@@ -22,7 +23,7 @@ export interface Checkpoint {
   marks?: Record<string, string>;
 }
 
-/** The key of the scope around it, then the kind and name of the operation itself. */
+/** Captures the key of the enclosing scope, and the kind and name of the operation. */
 const KEY = /^(.*#\d+|)\/(step|question|call|sleep|messages):?(.*?)#\d+(?:\/\d+)?$/s;
 
 function changesOf(entry: Entry | undefined): Changes {
@@ -34,13 +35,14 @@ function changesOf(entry: Entry | undefined): Changes {
     const kind = typeof answer.value === "boolean" ? "approval" : "question";
     return { kind, status: "completed", question, digest, ...encodeResult("an answer", answer) };
   }
+
   if (child) return { status: "waiting", child, state: text === undefined ? {} : { text } };
   if (until !== undefined) return { status: order ? "completed" : "waiting", state: { until } };
   if (!error) return { status: "completed", ...encodeResult("a result", value) };
   return { status: "caught", error: { message: error.message }, state: { thrown: asText(error) } };
 }
 
-/** Adds the entries that are no records yet, and returns them. */
+/** Adds a record for each checkpoint entry that has none yet, and returns the new records. */
 export function importEntries(
   records: Records,
   { entries = {} }: Checkpoint,
@@ -56,6 +58,7 @@ export function importEntries(
     records.olderKeys.add(key);
     records.put(key, { kind: kind as Kind, name, tries: 1, attempt, ...times, ...changesOf(entries[key]) }, parentKey);
   }
+
   Object.keys(entries).forEach(add);
   return records.takePending();
 }

@@ -1,4 +1,5 @@
-// Creates a task's children: many in one request, and no more than the server lets one task have open.
+// Creates a task's children. It batches many children into one request, and queues those that exceed the server's limit
+// on open children or have to wait for a budget.
 
 import { setTimeout as sleep } from "node:timers/promises";
 import { pathOf } from "../client/api.js";
@@ -11,15 +12,20 @@ import { throwFatalIfPermanent } from "./errors.js";
 import type { Child } from "./outcomes.js";
 
 const BATCH_MAX = 100;
-/** A request ends with the child that passes this size. */
+/** A batch ends at the first child that exceeds this size. */
 const BATCH_CHARS = 128 * 1024;
-/** The reason for cancelling a child that has no record. A later try finds that child by its key, and needs another. */
+/**
+ * The reason given when a child without a record is cancelled. A later try finds that child by its idempotency key,
+ * recognises this reason, and creates a new child.
+ */
 const UNWANTED = "its call was abandoned";
-/** How often a task that keeps its slot asks whether its children can start. Most waiting tasks are parked before that. */
+/**
+ * How often a task that occupies a slot checks whether its children can start. Most waiting tasks are parked sooner.
+ */
 const WATCH_MS = 2_500;
-/** A replay asks sooner, or a queue of parents that poll would take turns with the slot that their children need. */
+/** A replay checks sooner. Otherwise polling parents could pass the slot that their children need among themselves. */
 const FIRST_WATCH_MS = 100;
-/** How often a task that cannot be parked asks again for a child whose price did not fit the budget. */
+/** How often a task that cannot be parked retries a child whose price did not fit the budget. */
 const BUDGET_POLL_MS = 5_000;
 
 export interface Creation {
@@ -38,8 +44,9 @@ export const refusalError = (refusal: Created["refusal"] = { reason: "internal_e
   new MusterError(refusal.message ?? refusal.reason, refusal.reason, refusal);
 
 /**
- * How long to wait if a budget has refused a price, or else 0. A budget that does not wait fails the task. The handler must not
- * catch that error, because a replay after a refund would take another path.
+ * Returns how long to wait if a budget has rejected a child's price, and 0 otherwise. If the budget is set to fail
+ * instead of waiting, this function fails the task. The handler must not catch that error, because a replay after a
+ * refund would take a different path.
  */
 export function budgetWaitMs(attempt: Attempt, refusal: Created["refusal"]): number {
   if (refusal?.reason === "budget_spent" && refusal.wait_ms === undefined) attempt.failWith(refusalError(refusal));
@@ -49,19 +56,21 @@ export function budgetWaitMs(attempt: Attempt, refusal: Created["refusal"]): num
 export const hasEnded = ({ status }: Child): boolean => status !== "pending" && status !== "in_progress";
 
 export class Children {
-  /** How long the task may sleep while children wait for the budget, or else 0. The server wakes it sooner. */
+  /**
+   * How long the task may sleep while children wait for the budget, or 0 if none waits. The server may wake it sooner.
+   */
   budgetWaitMs = 0;
   readonly #overBudget: Creation[] = [];
   readonly #attempt: Attempt;
   #queue: Creation[] = [];
-  /** How many more the server takes. It is unknown until the server refuses one. */
+  /** How many more open children the server allows. The number is unknown until the server rejects a child. */
   #room = Infinity;
   #ends = 0;
   readonly #idsByDid = new Map<string, Promise<string>>();
   #lookups = 0;
   #isCreating = false;
   #isWatching = false;
-  /** The children that could not start at the last look, and might if this task were parked. */
+  /** The children that could not start at the last check, but might start if this task were parked. */
   #blocked = new Set<string>();
 
   constructor(attempt: Attempt) {
@@ -73,17 +82,17 @@ export class Children {
     return this.#isCreating || this.#lookups > 0;
   }
 
-  /** Whether children wait for room among the open ones, unless it `isSending`. */
+  /** Whether children are queued. Unless `isSending` is true, they wait because of the limit on open children. */
   get hasQueued(): boolean {
     return this.#queue.length > 0;
   }
 
-  /** Whether this attempt may be keeping a child from running that it waits for. */
+  /** Whether this attempt waits for a child that cannot start, possibly because the attempt occupies its slot. */
   get areBlocked(): boolean {
     return this.#blocked.size > 0 && this.#awaited().some((child) => this.#blocked.has(child));
   }
 
-  /** From now on, keeps `areBlocked` up to date. */
+  /** Starts polling the server to keep `areBlocked` up to date. */
   watch(): void {
     if (this.#isWatching || this.#attempt.isCheck) return;
     this.#isWatching = true;
@@ -94,6 +103,7 @@ export class Children {
     // The request is sent later, in a batch. An error at that point would not reach the operation that caused it.
     const request = checkedJson("a child's options", creation.request) as Creation["request"];
     checkedDepth("a child's input and options", request.task);
+
     const provider = request.task.provider_agent_id;
     if (isDid(provider)) return void this.#createForDid(provider, { ...creation, request });
     this.#queue.push({ ...creation, request });
@@ -110,6 +120,7 @@ export class Children {
     const lookup = this.#idsByDid.get(did) ?? agentId(this.#attempt.api, did).catch(throwFatalIfPermanent);
     this.#idsByDid.set(did, lookup);
     this.#lookups += 1;
+
     try {
       creation.request.task.provider_agent_id = await lookup;
       this.create(creation);
@@ -117,6 +128,7 @@ export class Children {
       this.#idsByDid.delete(did);
       creation.done(error as Error);
     }
+
     this.#lookups -= 1;
     this.#attempt.changed.notify();
   }
@@ -131,8 +143,10 @@ export class Children {
     const pause = (ms: number): Promise<void> => sleep(ms, undefined, { ref: false });
     await pause(FIRST_WATCH_MS);
     if (attempt.hasEnded) return;
+
     const polls = replay.waits.some(({ until = Infinity }) => until < replay.now() + WATCH_MS);
     if (replay.attempt === 1 || !(polls || replay.listening.length > 0)) await pause(WATCH_MS);
+
     for (; !attempt.hasEnded; await pause(WATCH_MS)) {
       try {
         if (this.#awaited().length > 0) await this.#look();
@@ -170,7 +184,7 @@ export class Children {
     this.#isCreating = true;
     // The supervisor may be about to park the task, which would drop the request.
     this.#attempt.changed.notify();
-    // Calls that begin together are all queued by then.
+    // The microtask lets all calls that start together join the same batch.
     queueMicrotask(() => void this.#sendAll());
   }
 
@@ -200,6 +214,7 @@ export class Children {
     this.#room -= batch.length;
     const children = batch.map(({ request }) => request);
     const answers = await api.request<Created[]>("POST", `${pathOf("tasks", task.id)}/children`, { children });
+
     const deferred: Creation[] = [];
     for (const [place, creation] of batch.entries()) {
       const { child, refusal } = answers[place] ?? {};
@@ -218,10 +233,11 @@ export class Children {
         creation.done(child);
         if (hasEnded(child)) outcomes.childEnded(child);
       } else {
-        // Its race or try was over before it had a record through which the server could withdraw it.
+        // The call's race or try ended before the child had a record, so the server cannot cancel the child by itself.
         await api.request("POST", `${pathOf("tasks", child.id)}/cancel`, { reason: UNWANTED }).catch(() => {});
       }
     }
+
     if (deferred.length === 0) return;
     this.#queue = [...deferred, ...this.#queue];
     this.#room = this.#ends - endsBefore;

@@ -1,4 +1,4 @@
-// Registers the tasks that the server submits when this task ends, and withdraws them.
+// Implements `task.defer`, which registers a cleanup task that the server submits when this task ends.
 
 import { pathOf } from "../client/api.js";
 import { warnOfUnknown } from "../client/options.js";
@@ -43,13 +43,13 @@ export function outcomeOf({ outcome }: TaskView): TaskOutcome | null {
   return { taskId: task_id, status, output, error };
 }
 
-/** Neither a spent budget nor a drain stops it, because the resource that it is about exists already. */
+/** Runs a step that neither a spent budget nor a shutdown can stop, because the resource to clean up already exists. */
 async function cleanupStep<T>(attempt: Attempt, step: StepOptions, work: () => Promise<T>): Promise<T> {
   const request = (): Promise<T> => work().catch(throwFatalIfPermanent);
   return (await runOnce(attempt, operationOf(step, []), request, { isExemptFromBudget: true })) as T;
 }
 
-/** The step's key tells the server which of these requests a retry keeps. */
+/** Sends a request with the key of its step, from which the server decides whether a retry inherits the request. */
 async function post(attempt: Attempt, route: string, fields: Fields): Promise<{ id: string }> {
   const body = { attempt: attempt.claim.attempt, step: attempt.scope().key, ...fields };
   const path = `${pathOf("tasks", attempt.task.id)}/${route}`;
@@ -58,15 +58,19 @@ async function post(attempt: Attempt, route: string, fields: Fields): Promise<{ 
   return answer;
 }
 
-/** A repeated step may have acquired its resource again. Deferring again could run a compensation that was withdrawn. */
+/**
+ * Warns if a repeated step defers a cleanup that it has already withdrawn. The step may have acquired its resource
+ * again, but restoring the cleanup could undo work that was meant to stay.
+ */
 function warnIfWithdrawn(attempt: Attempt, capability: string, id: string): void {
   const { key, parent } = attempt.scope();
-  if (parent && attempt.replay.records.get(`${key}/step:withdraw ${capability}@${id}#1`))
+  if (parent && attempt.replay.records.get(`${key}/step:withdraw ${capability}@${id}#1`)) {
     warn(
       `task ${attempt.task.id}: the cleanup '${capability}' will not run, because this step already ` +
         "cancelled it with withdraw(). The step is now running again, but defer() cannot restore a " +
         "cancelled cleanup. Move the defer() and withdraw() calls out of the step.",
     );
+  }
 }
 
 /** @internal */
@@ -76,24 +80,32 @@ export async function defer(
   given: unknown,
   options: DeferOptions,
 ): Promise<Cleanup> {
-  // An ignored "unsuccessful" would undo the work of a task that has completed.
+  // The option is checked strictly, because ignoring a misplaced "unsuccessful" would undo the work of a completed
+  // task.
   const when = typeof options === "object" ? (options.when ?? "always") : undefined;
-  if (when !== "always" && when !== "unsuccessful")
+  if (when !== "always" && when !== "unsuccessful") {
     throw new Fatal('the options of task.defer() must be { when: "always" } or { when: "unsuccessful" }');
+  }
+
   warnOfUnknown("a cleanup", options, ["when"]);
+
   const [capability, type] = resolve(target);
   const { input = null } = taskRequest(capability, checkedJson("a cleanup's input", given), {}, Boolean(type));
   const step = { name: `defer ${capability}`, id: digest([input, when]) };
+
   const id = await cleanupStep(
     attempt,
     step,
     async () => (await post(attempt, "cleanups", { capability, input, when })).id,
   );
+
   warnIfWithdrawn(attempt, capability, id);
+
   const withdraw = async (): Promise<void> => {
     await cleanupStep(attempt, { name: `withdraw ${capability}`, id }, () =>
       post(attempt, "cleanups/withdraw", { id }).then(() => null),
     );
   };
+
   return { id, withdraw: () => awaitedLater(withdraw()) };
 }

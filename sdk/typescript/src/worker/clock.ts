@@ -1,4 +1,4 @@
-// The time that sleeps and records go by.
+// The clock that sleeps and step records use.
 
 /** How far a test has moved the clock. */
 export const skipped = { ms: 0 };
@@ -8,7 +8,10 @@ export const now = (): number => Date.now() + skipped.ms;
 /** A task's `updated_at` may be a few milliseconds ahead of the server's own clock. */
 const SKEW_MS_MIN = 20;
 
-/** Timers are compared with the server's times. If the worker's clock were behind, a timely event would seem late. */
+/**
+ * Returns a clock that is not behind the server's. Timeouts are compared with the server's timestamps, so on a slow
+ * clock an event that arrived in time would seem late.
+ */
 export function serverClock(claimedAt: unknown): () => number {
   const behindMs = Date.parse(String(claimedAt)) - now();
   return behindMs >= SKEW_MS_MIN ? () => now() + behindMs : now;

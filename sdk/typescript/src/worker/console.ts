@@ -1,4 +1,4 @@
-// Keeps what handlers write to the console with their tasks. The console prints it as before.
+// Copies a handler's console output to the log of its task. The console still prints the output.
 
 import { format } from "node:util";
 import { logToTask } from "./attempt.js";

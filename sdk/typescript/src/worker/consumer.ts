@@ -1,4 +1,4 @@
-// Takes the tasks of one capability on one connection, and runs an attempt for each.
+// Receives the tasks of one capability on one connection, and runs an attempt (one run of the handler) for each.
 
 import { setTimeout as sleep } from "node:timers/promises";
 import type { Api } from "../client/api.js";
@@ -21,11 +21,17 @@ import { type Action, type Claim, sendByRest, type Transport } from "./transport
 import type { Unwinding } from "./unwinding.js";
 import type { Watchdog } from "./watchdog.js";
 
-/** A message over the server's limit would close the socket for all tasks, where REST refuses only that one. */
+/**
+ * Larger messages go by REST. An oversized message would close the socket for all tasks, but REST rejects only that
+ * request.
+ */
 const FRAME_BYTES_MAX = 256 * 1024;
-/** A message may itself be what closes the socket, such as JSON that is nested too deep. REST then says why. */
+/**
+ * After this many disconnects, a message goes by REST, which returns a proper error. The message itself may be what
+ * closes the socket, for example if its JSON is nested too deeply.
+ */
 const DISCONNECTS_MAX = 2;
-/** Well within the shortest `quiet_ms` that a task may have. */
+/** The interval for renewing claims. It is well below the shortest `quiet_ms` that a task may have. */
 const RENEW_MS = 3_000;
 const UPGRADE_POLL_MS = 2_000;
 /** How long a stopping worker waits for a reply from a server that may have stopped too. */
@@ -92,11 +98,11 @@ export interface Registration extends HandlerOptions {
   terms?: { price?: string; handoffs: boolean } | undefined;
   /** Whether it handles messages, offers or votes. Its `capability` is then a name such as `on:vote`. */
   isTrigger?: boolean | undefined;
-  /** The list of its worker, so it includes middleware that is added later. */
+  /** The worker's own list, not a copy, so that it includes middleware that is added later. */
   middleware?: readonly Middleware[] | undefined;
 }
 
-/** What the consumers of one worker share. */
+/** The objects that all consumers of one worker share. */
 export interface WorkerContext {
   api: Api;
   agent: string;
@@ -107,14 +113,14 @@ export interface WorkerContext {
   onReadinessChange: () => void;
 }
 
-/** Writes what a handler yields, and gives what it returns as JSON. */
+/** Writes the items that a handler yields to the stream, and returns the handler's result as JSON. */
 async function finish(result: unknown, task: WorkerTask): Promise<unknown> {
   const write = (item: unknown): Promise<void> =>
     isFields(item) ? task.part(item as WorkerPart) : task.write(item as string);
   return checkedJson("the handler's result", await outputOf(result, task.signal, write));
 }
 
-/** Makes a handler of the task alone from one that also takes its input. */
+/** Wraps a typed handler, so that its input is parsed and its output is checked against the schemas. */
 export function withType(handler: (task: WorkerTask, input: unknown) => unknown, type: TaskType): Handler {
   return async (task) => {
     const output = await finish(await handler(task, await decodeInput(type, task.input)), task);
@@ -162,8 +168,10 @@ export class Consumer implements Transport, Listener {
       const silent = [...this.#attempts].filter(
         ({ sentAt }) => this.channel.isReady && sentAt + RENEW_MS < performance.now(),
       );
+
       void Promise.allSettled(silent.map((attempt) => attempt.send("renew")));
     }, RENEW_MS);
+
     try {
       await this.channel.run();
     } finally {
@@ -177,16 +185,18 @@ export class Consumer implements Transport, Listener {
     for (const attempt of this.#attempts) attempt.interrupt("lost", { isLost: true });
   }
 
-  /** Takes no more tasks, and resolves when it holds none. */
+  /** Stops taking tasks, and resolves when all claimed tasks have ended or been released. */
   async drain(): Promise<void> {
     this.#slots = 0;
     for (const attempt of this.#attempts) {
       attempt.isDraining = true;
       if (!this.#started.has(attempt)) attempt.interrupt("shutdown");
     }
+
     if (this.#attempts.size === 0 && !this.channel.isReady) return;
+
     await this.#closeSlots();
-    // An assignment may have been on its way.
+    // The server may already have sent another assignment.
     await sleep(200);
     await this.#changed.until(() => this.#attempts.size === 0);
     await this.#closeSlots({ holding: [] });
@@ -204,10 +214,11 @@ export class Consumer implements Transport, Listener {
   async send(action: Action, payload: Fields): Promise<unknown> {
     const encoded = JSON.stringify(payload);
     const fits = Buffer.byteLength(encoded) <= FRAME_BYTES_MAX;
-    return (
-      (fits && (await this.channel.push(`task.${action}`, encoded, DISCONNECTS_MAX))) ||
-      sendByRest(this.api, action, payload)
-    );
+    if (fits) {
+      const reply = await this.channel.push(`task.${action}`, encoded, DISCONNECTS_MAX);
+      if (reply) return reply;
+    }
+    return sendByRest(this.api, action, payload);
   }
 
   protected attemptAt(task: string): Attempt | undefined {
@@ -227,6 +238,7 @@ export class Consumer implements Transport, Listener {
     const held = [...this.#attempts];
     const { capability, version, continues, sticky } = this.#registration;
     const stickyMs = sticky === true ? STICKY_MS : Math.ceil(sticky || 0);
+
     const ready = {
       slots: this.#slots,
       name: this.#context.name,
@@ -236,36 +248,45 @@ export class Consumer implements Transport, Listener {
       records: { version, continues },
       holding: held.map(({ claim }) => claim),
     };
+
     const reply = await this.channel.pushOnce("work.ready", JSON.stringify(ready));
     const { lost, reasons } = reply as { lost: string[]; reasons?: Fields };
     for (const attempt of held) {
       attempt.outcomes.noteMessages();
       attempt.outcomes.noteEvents();
       attempt.outcomes.refreshSoon();
-      if (lost.includes(attempt.task.id))
+      if (lost.includes(attempt.task.id)) {
         attempt.interrupt(reasonOfRevocation(reasons?.[attempt.task.id]), { isLost: true });
+      }
     }
   }
 
   onEvent(event: string, payload: News & Partial<Claim> & { reason?: string }): void {
     this.#byTask.get(addresseeOf(event, payload))?.onEvent(event, payload);
+
     const revokes = event === "task.revoked" || event === "task.assigned";
     const earlier = revokes ? this.#byTask.get(payload.task_id ?? payload.task?.id) : undefined;
     if (earlier && Number(earlier.claim.attempt) <= Number(payload.attempt)) {
       earlier.interrupt(reasonOfRevocation(payload.reason), { isLost: true });
       this.#attempts.delete(earlier);
     }
+
     if (event === "task.assigned") void this.#runAttempt(new Attempt(this, payload as Claim));
   }
 
-  /** An older node would drop the records without a word, so the worker asks before it takes any task. */
+  /**
+   * Waits until the server supports step records. An older node would silently drop them, so the worker checks this
+   * before it takes any task.
+   */
   async #awaitUpgrade(): Promise<void> {
     for (let asked = 0; !this.#hasRecords; asked += 1) {
-      if (asked === 1)
+      if (asked === 1) {
         console.warn(
           "Waiting until all nodes of Muster are upgraded. This library needs step records, which older nodes do " +
             "not support.",
         );
+      }
+
       if (asked > 0) await sleep(UPGRADE_POLL_MS);
       try {
         this.#hasRecords = (await this.channel.pushOnce("work.ready", '{"slots":0,"records":{}}')).records === true;
@@ -286,19 +307,23 @@ export class Consumer implements Transport, Listener {
   async #runAttempt(attempt: Attempt): Promise<void> {
     const { watchdog, unwinding } = this.#context;
     const { timeoutMs } = this.#registration;
+
     this.#attempts.add(attempt);
     this.#byTask.set(attempt.task.id, attempt);
     const unwatch = watchdog.watch(attempt.claim);
     attempt.signal.addEventListener("abort", () => void unwinding.add(attempt), { once: true });
     if (this.#slots === 0) attempt.interrupt("shutdown");
+
     const handler = (): Promise<unknown> => {
       if (timeoutMs !== undefined) watchdog.startTimeout(attempt.claim, timeoutMs);
       return callHandler(this.#registration, taskOf(attempt));
     };
+
     try {
-      // Claims that came in the same read are watched first, since the handler may block.
+      // All claims that arrived together must reach the watchdog before a handler starts, because it may block the
+      // event loop.
       await Promise.resolve();
-      // An assignment that has waited for a blocked event loop may have gone to another worker since.
+      // If the event loop was blocked, this assignment may be stale, and another worker may have the task by now.
       if (watchdog.wasBlocked) await attempt.send("renew");
       while (!this.#mayStart(attempt)) await unwinding.changed.wait();
       this.#started.add(attempt);
@@ -306,6 +331,7 @@ export class Consumer implements Transport, Listener {
     } catch (error) {
       console.error(`task ${attempt.task.id}: cannot tell the server that the attempt has ended:`, error);
     }
+
     unwatch();
     if (this.#byTask.get(attempt.task.id) === attempt) this.#byTask.delete(attempt.task.id);
     this.#attempts.delete(attempt);

@@ -1,57 +1,64 @@
-// Puts the operations of a race's branches into the order of their stored times. It does no I/O.
+// Orders the operations in the branches of `task.race` by their stored times, so that the winner does not depend on
+// when a worker replays the race. It does no I/O.
 //
-// A worker that comes late may find several waits over. Take this race, whose worker returns at second 100:
+// A worker that resumes a task late may find that several waits have ended. In this race, it resumes at second 100:
 //
 //   paid:     receive("paid"), stored at second 3;  step("ship")
 //   tooLate:  sleep, which ends at second 15;       step("cancel")
 //
-// Each operation in a race is a *contender*, and those in the other branches are its *rivals*. A contender is held back while a
-// rival may still end earlier. So `receive` goes on first, and sets the *clock* of its branch to second 3. That clock runs while
-// "ship" does, and the sleep ends only if it reaches second 15. docs/replay-contract.md has the rules.
+// Each operation in a race is a `RaceParticipant`, and each branch has its own virtual clock. An operation is held back
+// while an operation in another branch (a competitor) could still end earlier. Here `receive` continues first, and sets
+// the clock of its branch to second 3. That clock runs while "ship" runs, and the sleep ends only if the clock reaches
+// second 15. docs/replay-contract.md has the rules.
 
 import { isFinished, type Kind, type Records, type StepRecord } from "./records.js";
 
-/** A clock stands still for this long after a wait, so that the code up to the next operation does not decide a close race. */
+/**
+ * A clock pauses for this long after a wait, so that the code before the next operation does not decide a close race.
+ */
 const PAUSE_MS = 100;
-/** The pause for a branch whose wait tied with a rival's, because both were over before they began. */
+/** The longer pause for a branch that won a tie, in which both waits had their outcome before they began. */
 const HEAD_START_MS = 2_000;
 /** How long a branch may take to reach its first wait, and still count as having waited from the start. */
 const START_MS = 1_000;
 
-/** Where something happens in the order of a race. */
+/** A point on a race's timeline. */
 export interface Position {
   time: number;
-  /** These break ties: the stored time of the branch's last wait, and the number of its event. */
+  /** The first tie-breaker: the time at which the server stored the outcome of the branch's last wait. */
   stored: number;
+  /** The second tie-breaker: the number of the event that ended that wait. */
   number: number;
 }
 
 const isBefore = (a: Position, b: Position): boolean =>
   (a.time - b.time || a.stored - b.stored || a.number - b.number) < 0;
 
-/** The time that a branch has reached. It is behind the real time if the worker came late. */
+/** A branch's virtual clock. It lags behind the real time if the worker resumed the task late. */
 interface Clock {
   position: Position;
-  /** The real time at which it starts to run. */
+  /** The real time at which the clock starts to run. */
   runsFrom: number;
-  /** Whether it jumps to the real time then, because no record shows what the branch did before. */
+  /** Whether the clock jumps to the real time at `runsFrom`, because no record shows what the branch did before. */
   jumps?: boolean;
   hasWaited?: boolean;
   /** Whether no step or race has begun since the last wait. */
   followsWait?: boolean | undefined;
-  /** The time to which a wait or a record last set it, and the real time since which the branch's code has run. */
+  /** The virtual time to which a wait or a record last set the clock. */
   origin: number;
+  /** The real time since which the branch's code has been running. */
   since: number;
-  /** When the timer was set that was the branch's last wait, or 0. */
+  /** If the branch's last wait was a timer, the real time at which the timer was set. Otherwise 0. */
   timerSetAt: number;
-  /** While it `jumps`: the end of a wait outside the race, which the branch may have been awaiting. */
+  /** For a clock that jumps: the end of a wait outside the race, which the branch may have been awaiting. */
   outsideEnd?: number;
 }
 
 /** The pause between two tries of a step. It takes real time, during which the step's clock runs. */
 interface Backoff {
-  /** Its end on the step's clock, and in real time. */
+  /** The end of the pause on the step's clock. */
   at: number;
+  /** The end of the pause in real time. */
   until: number;
   /** The real time at which the step began. */
   since: number;
@@ -64,26 +71,30 @@ function startClock(position: Position, runsFrom: number, timerSetAt = 0): Clock
 const clockAt = (time: number, runsFrom: number): Clock => startClock({ time, stored: time, number: 0 }, runsFrom);
 
 function read({ position, runsFrom, jumps }: Clock, now: number): Position {
-  return now < runsFrom ? position : { ...position, time: jumps ? now : position.time + now - runsFrom };
+  if (now < runsFrom) return position;
+  const time = jumps ? now : position.time + now - runsFrom;
+  return { ...position, time };
 }
 
+// A race, one of its branches, or an operation inside a branch.
 export class Contender {
   readonly inner = new Set<Contender>();
   /** A wait cannot end before this time, even if its event was stored earlier. */
   readonly began: number;
-  /** Where it ends or its function starts, once that is known, and whether it still waits for its rivals. */
+  /** The position at which the operation ends or its function starts, once that is known. */
   end: Position | undefined;
+  /** Whether the operation is being held back for its competitors. */
   isHeld = false;
-  /** Set while it waits. It tells whether the wait may be over. */
+  /** Set while the operation waits. The function returns whether the wait may have ended. */
   hasNews: (() => unknown) | undefined;
-  /** The real time at which the server was last asked about its wait, and whether that request is in flight. */
+  /** The real time at which the server was last asked for the outcome of the wait. */
   checkedAt = 0;
   isBeingChecked = false;
   backoff: Backoff | undefined;
   #isWait: boolean;
   #isTimer = false;
   #isRestored = false;
-  /** Whether its function has ended, and its clock runs on while its record is stored. */
+  /** Whether the operation's function has ended. Its clock keeps running while its record is stored. */
   #isCommitting = false;
 
   constructor(
@@ -94,30 +105,39 @@ export class Contender {
     now: number,
   ) {
     this.#isWait = kind !== "step" && kind !== "branch" && kind !== "race";
-    // What a step or an inner race does begins only now, and so do the timeouts for it.
+    // The work of a step or a nested race starts only now, so its timeouts must not count from an earlier wait.
     if (!this.#isWait || parent?.kind === "step") this.clock = { ...clock, followsWait: false };
     const reached = read(clock, now).time;
     this.began = reached - clock.position.time > START_MS ? reached : clock.position.time;
     parent?.inner.add(this);
   }
 
-  /** For the end of its wait. */
+  /** Returns the position of the end of a wait whose outcome the server stored at the given time. */
   positionOf(stored: number, number = 0): Position {
     return { time: Math.max(stored, this.began), stored, number };
   }
 
-  /** For the start of a step or the end of a branch. */
+  /** Returns the current position, for the start of a step or the end of a branch. */
   position(now: number): Position {
     const { jumps, runsFrom, outsideEnd = now } = this.clock;
-    return this.end ?? read(jumps ? clockAt(now < runsFrom ? outsideEnd : now, now) : this.clock, now);
+    if (this.end) return this.end;
+    if (!jumps) return read(this.clock, now);
+
+    const time = now < runsFrom ? outsideEnd : now;
+    return read(clockAt(time, now), now);
   }
 
-  /** Begins to wait for its rivals. A timer gives the real time at which it was set. */
+  /** Starts holding the operation back for its competitors. A timer passes the real time at which it was set. */
   hold(end: Position, timerSetAt?: number): void {
-    [this.end, this.isHeld, this.#isTimer, this.backoff] = [end, true, timerSetAt !== undefined, undefined];
-    // A timer that counts from the clock only prolongs the wait before it.
-    if (this.#isWait && !(this.#isTimer && this.clock.followsWait))
+    this.end = end;
+    this.isHeld = true;
+    this.#isTimer = timerSetAt !== undefined;
+    this.backoff = undefined;
+
+    // A timer that directly follows a wait only extends that wait, so it does not count as newly set.
+    if (this.#isWait && !(this.#isTimer && this.clock.followsWait)) {
       this.clock = { ...this.clock, timerSetAt: timerSetAt ?? 0 };
+    }
   }
 
   /** A timer that directly follows a wait counts from the end of that wait, however late the worker is. */
@@ -126,59 +146,72 @@ export class Contender {
     return this.clock.followsWait && now - reached > PAUSE_MS ? reached : now;
   }
 
-  /** The innermost open operations of the other branches, in every race around it. */
+  /** Yields the competitors: the innermost open operations of the other branches, in every enclosing race. */
   *rivals(): Generator<Contender> {
     const { parent } = this;
     if (!parent) return;
-    if (parent.kind === "race") for (const branch of parent.inner) if (branch !== this) yield* branch.#innermost();
+    if (parent.kind === "race") {
+      for (const branch of parent.inner) {
+        if (branch !== this) yield* branch.#innermost();
+      }
+    }
     yield* parent.rivals();
   }
 
   /**
-   * How long it holds back a rival. Infinity means until it changes.
-   * `isReplaying` says that it may yet reach operations which ended long ago.
+   * Returns how long this operation holds back the competitor `held`. Infinity means until this operation's state
+   * changes. `isReplaying` is true if this operation may still reach recorded operations that ended long ago.
    */
   delayMs(held: Contender, now: number, isReplaying: boolean): number {
     const { end } = held;
     if (!end) return 0;
     if (this.end && !(this.#isCommitting && this.kind === "step")) return isBefore(this.end, end) ? Infinity : 0;
+
     const backoffMs = this.#backoffHoldsUntil(held) - now;
     if (backoffMs > 0) return backoffMs;
+
     if (this.hasNews && !this.isBeingChecked && !this.hasNews()) return 0;
     if (this.#isWait || this.hasNews) return this.began <= end.time ? Infinity : 0;
+
     const { position, runsFrom, jumps, since } = this.clock;
     if (!isBefore(read(this.clock, now), end) || !(isReplaying || this.#lagCounts(held, since))) return 0;
     return Math.max(0, runsFrom + (jumps ? 0 : end.time - position.time) + 1 - now);
   }
 
-  /** Whether it is held back at least until a rival's backoff ends, so that its task may be parked. */
+  /** Whether the operation is held back at least until a competitor's retry delay ends. Its task may then be parked. */
   get awaitsBackoff(): boolean {
     // Parking would repeat a branch's own code, and would fail the task if a question has expired.
     if (!this.isHeld || !["sleep", "event", "call"].includes(this.kind)) return false;
     return [...this.rivals()].some((rival) => rival.#backoffHoldsUntil(this) > 0);
   }
 
-  /** A branch without operations that goes on right after a wait outside the race is taken to have awaited it. */
+  /**
+   * Records the end of a wait outside the race. If a branch without operations continues right afterwards, the branch
+   * is assumed to have awaited that wait.
+   */
   noteOutsideEnd(stored: number, now: number): void {
     const { clock } = this;
-    if (this.kind === "branch" && clock.jumps && this.inner.size === 0)
+    if (this.kind === "branch" && clock.jumps && this.inner.size === 0) {
       this.clock = { ...clock, outsideEnd: Math.max(stored, clock.position.time), runsFrom: now + START_MS };
+    }
   }
 
-  /** Notes that it ends, and returns the time on its clock for its record. */
+  /** Marks the operation as ending, and returns its virtual end time, which is stored in its record. */
   finish(now: number): number {
     this.#isCommitting = !this.#isWait && (this.kind === "step" || !(this.clock.followsWait || this.clock.jumps));
     this.end = this.position(now);
     return this.end.time;
   }
 
-  /** Lets its clock run on from its end. */
+  /** Restarts the clock from the operation's end position. */
   resume(now: number, hasWaited: boolean): void {
     const { end, clock } = this;
     this.end = undefined;
     if (!end) return;
+
     const restarted = (pauseMs: number): Clock => startClock(end, now + pauseMs, clock.timerSetAt);
     const pauseMs = this.kind === "step" ? 0 : PAUSE_MS;
+
     if (!hasWaited && (clock.jumps || this.#isRestored)) {
       this.clock = { ...restarted(pauseMs), followsWait: clock.followsWait };
     } else if (this.#isCommitting) {
@@ -197,7 +230,7 @@ export class Contender {
     }
   }
 
-  /** Hands its clock to the operation around it, unless it was cut short. */
+  /** Passes the clock on to the enclosing operation, unless this operation was aborted. */
   leave(now: number): void {
     const { parent } = this;
     parent?.inner.delete(this);
@@ -208,7 +241,7 @@ export class Contender {
     if (parent.kind === "race" || this.clock.position.time >= parent.clock.position.time) parent.clock = this.clock;
   }
 
-  /** Takes the end of an operation that an earlier attempt has finished. It precedes all that ties with it. */
+  /** Restores the end of an operation that an earlier attempt has finished. Such an operation wins every tie. */
   restore({ state, ended_ms, attempt }: StepRecord): void {
     this.end = { time: state?.at ?? ended_ms ?? this.began, stored: 0, number: 0 };
     this.clock = startClock(this.end, 0);
@@ -217,14 +250,17 @@ export class Contender {
     this.#isWait &&= Boolean(attempt);
   }
 
-  /** Whether its code, which has run since that real time, may use up its lag before a rival goes on. */
+  /**
+   * Whether this branch, whose code has run since the real time `since`, may catch up on its clock's lag before the
+   * competitor `held` continues.
+   */
   #lagCounts(held: Contender, since: number): boolean {
-    // A lag that is older than a timer has taken nothing from the time which that timer allows.
+    // A lag that arose before the competitor's timer was set has not used up any of the time that the timer allows.
     if (this.clock.origin + START_MS < held.clock.timerSetAt) return false;
     return held.#isTimer || (held.end !== undefined && held.end.time < since);
   }
 
-  /** The real time until which its backoff holds a rival back, or 0. */
+  /** Returns the real time until which this step's retry delay holds back the competitor `held`, or 0. */
   #backoffHoldsUntil(held: Contender): number {
     if (!this.backoff || !held.end) return 0;
     const { at, until, since } = this.backoff;
@@ -237,7 +273,7 @@ export class Contender {
   }
 }
 
-/** When the first of the operations inside a record began that a replay does not start anew. */
+/** Returns the earliest start time among the operations inside a record that a replay does not restart. */
 function firstStart(records: Records, key: string, now: number): number {
   return records.inside(key).reduce((first, record) => {
     const { kind, status, started_ms = first } = record;
@@ -246,7 +282,10 @@ function firstStart(records: Records, key: string, now: number): number {
   }, now);
 }
 
-/** The contender for an operation that begins. There is none outside races. A map's pull counts as a call. */
+/**
+ * Returns the participant for an operation that starts, or `undefined` outside races. A wait for `task.map` results
+ * counts as a call.
+ */
 export function join(
   parent: Contender | undefined,
   kind: Kind,
@@ -256,7 +295,9 @@ export function join(
 ): Contender | undefined {
   if (!parent && kind !== "race") return undefined;
   if (!parent) return new Contender(undefined, kind, key, clockAt(firstStart(records, key, now), now), now);
-  const [record, isEmpty] = [records.get(key), records.inside(key).length === 0];
+
+  const record = records.get(key);
+  const isEmpty = records.inside(key).length === 0;
   let { clock } = parent;
   if (kind === "branch" && isEmpty && records.get(parent.key)) {
     clock = { ...startClock(clock.position, now + START_MS), jumps: true };
@@ -264,6 +305,7 @@ export function join(
     // The step was cut short, and the time since then counts against its branch.
     clock = clockAt(now, now);
   }
+
   const contender = new Contender(parent, kind, key, clock, now);
   if (record && ((kind === "call" && record.status === "failed") || isFinished(record))) contender.restore(record);
   return contender;

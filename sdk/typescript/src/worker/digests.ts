@@ -1,17 +1,20 @@
-// Hashes by which a replay recognises an operation.
+// Computes the hashes with which a replay matches an operation to its stored record.
 
 import { createHash } from "node:crypto";
 import { withoutSignatures } from "../client/file-values.js";
 import { isFields } from "../client/values.js";
 import { PARTIAL } from "./namesakes.js";
 
-/** An agent passes its whole history to every step, so reading all of it would cost the square of its length. */
+/**
+ * Limits on how much of a step's arguments is hashed. An agent may pass its whole history to every step, so hashing all
+ * of it would take quadratic time.
+ */
 const VALUES_MAX = 500;
 const CHARS_MAX = 64 * 1024;
 
 const hashOf = (text: string): string => createHash("sha256").update(text).digest("hex").slice(0, 24);
 
-/** Of JSON. */
+/** Hashes a JSON value. The order of keys and the signatures in file URLs do not affect the hash. */
 export function digest(value: unknown): string {
   const sorted = (_: string, item: unknown): unknown =>
     isFields(item)
@@ -40,7 +43,8 @@ export class TextDigest {
   /** Returns the length of the text, and what `digest` returns for it. */
   current(): [number, string] {
     const text = this.#unhashed;
-    // The end may become a surrogate pair, or a signed URL, which starts with "h" and has no space.
+    // The tail is not hashed yet, because more text could complete a surrogate pair or a signed URL there. Such a URL
+    // starts with "h" and has no space.
     const word = text.lastIndexOf(" ") + 1;
     const end = word + text.slice(word).search(/h|[\ud800-\udbff]?$/);
     this.#hash.update(quoted(text.slice(0, end)).slice(1, -1));
@@ -49,7 +53,10 @@ export class TextDigest {
   }
 }
 
-/** An object with functions, such as the task or a client, may change without being another. */
+/**
+ * Whether an object is plain data. An object with methods, such as the task or a client, may change and still be the
+ * same argument.
+ */
 function isData(value: object): boolean {
   const prototype: unknown = Object.getPrototypeOf(value);
   return (
@@ -58,17 +65,28 @@ function isData(value: object): boolean {
   );
 }
 
-/** Of a step's arguments, which may be anything. */
+/**
+ * Hashes a step's arguments, which may be any values. The hash starts with `PARTIAL` if it does not cover all of them.
+ */
 export function digestOfArguments(args: unknown[]): string {
   if (args.length === 0) return PARTIAL;
-  let [values, chars, isWhole] = [0, 0, true];
-  const unknown = (): string => ((isWhole = false), PARTIAL);
+
+  let values = 0;
+  let chars = 0;
+  let isWhole = true;
+
+  function unknown(): string {
+    isWhole = false;
+    return PARTIAL;
+  }
+
   function text(given: string): string {
     const whole = withoutSignatures(given);
     const read = whole.slice(0, Math.max(0, CHARS_MAX - chars));
     chars += read.length;
     return `${whole.length}:${read}${read.length < whole.length ? unknown() : ""}`;
   }
+
   function list(items: unknown[]): string {
     const read = [];
     for (const item of items) {
@@ -77,6 +95,7 @@ export function digestOfArguments(args: unknown[]): string {
     }
     return `[${read.join()}]`;
   }
+
   function describe(value: unknown): string {
     values += 1;
     if (typeof value === "string") return text(value);
@@ -85,14 +104,12 @@ export function digestOfArguments(args: unknown[]): string {
     if (Array.isArray(value)) return list(value);
     if (value instanceof Date || value instanceof URL) return text(String(value.toJSON()));
     if (value instanceof Uint8Array) return text(Buffer.from(value.subarray(0, CHARS_MAX + 1)).toString("latin1"));
-    return isData(value)
-      ? `{${list(
-          Object.entries(value)
-            .sort(([a], [b]) => (a < b ? -1 : 1))
-            .flat(),
-        )}}`
-      : unknown();
+    if (!isData(value)) return unknown();
+
+    const entries = Object.entries(value).sort(([a], [b]) => (a < b ? -1 : 1));
+    return `{${list(entries.flat())}}`;
   }
+
   const hash = hashOf(list(args));
   return isWhole ? hash : PARTIAL + hash;
 }

@@ -1,13 +1,17 @@
-// Turns values into JSON: plain JSON for other programs, and a form for records that a replay gets the same value from.
+// Converts values to JSON in two ways. Values for other programs become plain JSON. Step results use a tagged encoding,
+// from which a replay restores types such as `Map` and `Uint8Array`.
 
 import { toMicros } from "../client/amounts.js";
 import { Fatal, throwFatalIfPermanent } from "./errors.js";
 import type { State } from "./records.js";
 
 const TAG = "$muster";
-/** The server takes JSON of 64 levels, and a record lies within a request. */
+/**
+ * Deeper step results are stored as text. The server accepts 64 levels of JSON, and a record is nested inside a
+ * request.
+ */
 const DEPTH_MAX = 40;
-/** A request puts up to five levels around any other value. */
+/** The maximum depth of other values, which a request wraps in up to five more levels. */
 const LEVELS_MAX = 59;
 
 type Replacer = (this: Record<string, unknown>, name: string, item: unknown) => unknown;
@@ -16,6 +20,7 @@ function wouldBeEmptied(item: object): boolean {
   if ([Map, Set, Promise, Response, DataView].some((Class) => item instanceof Class)) return true;
   const prototype: unknown = Object.getPrototypeOf(item);
   const isPlain = prototype === null || Object.getPrototypeOf(prototype) === null;
+
   return (
     !isPlain &&
     !Array.isArray(item) &&
@@ -26,8 +31,9 @@ function wouldBeEmptied(item: object): boolean {
 }
 
 function refuseLosses(_: string, item: unknown): unknown {
-  if (typeof item === "object" && item !== null && wouldBeEmptied(item))
+  if (typeof item === "object" && item !== null && wouldBeEmptied(item)) {
     throw new TypeError(`a ${item.constructor.name} would become {} in JSON and lose its contents`);
+  }
   return item;
 }
 
@@ -41,21 +47,22 @@ function stringify(what: string, value: unknown, replacer: Replacer): string {
   }
 }
 
-/** The value as it would come back from the server. */
+/** Returns the value after a round trip through JSON. Throws `Fatal` if the value cannot be represented. */
 export function checkedJson(what: string, value: unknown): unknown {
   return value === undefined ? undefined : JSON.parse(stringify(what, value, refuseLosses));
 }
 
-/** For plain JSON that is sent later or with other work, where a refusal would not reach the handler. */
+/** Checks the depth of JSON that is sent later or in a batch, where the server's error would not reach the handler. */
 export function checkedDepth<T>(what: string, value: T): T {
   if (isDeeperThan(value, LEVELS_MAX)) throw new Fatal(`${what} must not nest deeper than ${LEVELS_MAX} levels`);
   return value;
 }
 
-/** The server refuses such a name only when it is stored, which would fail the task. */
+/** Checks a name early. The server would reject it only when its record is stored, which would fail the task. */
 export function checkedName(name: string): string {
-  if (/\p{Surrogate}/u.test(name))
+  if (/\p{Surrogate}/u.test(name)) {
     throw new Fatal(`the name ${JSON.stringify(name)} is not valid Unicode, because it has an unpaired surrogate`);
+  }
   return name;
 }
 
@@ -81,7 +88,10 @@ const VIEWS: Record<string, new (buffer: ArrayBuffer) => unknown> = {
   BigUint64Array,
 };
 
-/** The name and the JSON form of a value that JSON would change. `given` is the value before its `toJSON`. */
+/**
+ * Returns the type tag and the JSON representation of a value that plain JSON would change. It takes the value before
+ * `toJSON` is applied.
+ */
 function tagOf(given: unknown): [string, unknown] | undefined {
   if (typeof given === "bigint") return ["bigint", String(given)];
   if (typeof given === "number") return Number.isFinite(given) ? undefined : ["number", String(given)];
@@ -89,8 +99,9 @@ function tagOf(given: unknown): [string, unknown] | undefined {
   if (Buffer.isBuffer(given)) return ["Buffer", base64(given)];
   if (given instanceof Uint8Array) return ["Uint8Array", base64(given)];
   if (given instanceof ArrayBuffer) return ["ArrayBuffer", base64(new Uint8Array(given))];
-  if (ArrayBuffer.isView(given) && Object.hasOwn(VIEWS, given.constructor.name))
+  if (ArrayBuffer.isView(given) && Object.hasOwn(VIEWS, given.constructor.name)) {
     return ["view", [given.constructor.name, base64(new Uint8Array(given.buffer, given.byteOffset, given.byteLength))]];
+  }
   if (given instanceof Map) return ["Map", [...given]];
   if (given instanceof Set) return ["Set", [...given]];
   return TAG in given ? ["object", Object.entries(given)] : undefined;
@@ -118,10 +129,11 @@ export interface Encoded {
   state?: State;
 }
 
-/** The fields of a record that hold a value. */
+/** Returns the record fields that store a value. */
 export function encodeResult(what: string, value: unknown): Encoded {
   if (value === undefined) return {};
   if (typeof value === "string" && !/\p{Surrogate}/u.test(value)) return { result: value };
+
   const state: State = {};
   const text = stringify(what, value, function (name, item) {
     const tag = tagOf(this[name]);
@@ -129,19 +141,21 @@ export function encodeResult(what: string, value: unknown): Encoded {
     state.tagged = true;
     return { [TAG]: tag[0], value: tag[1] };
   });
+
   const result: unknown = JSON.parse(text);
-  // The server would refuse the one, and replace half of a surrogate pair in the other.
+  // The server would reject deeply nested JSON and replace unpaired surrogates, so such results are stored as text.
   const needsText = isDeeperThan(result, DEPTH_MAX) || /\\ud[89a-f]/.test(text);
   return needsText ? { result: text, state: { ...state, as_text: true } } : { result, state };
 }
 
-/** A copy of its own each time, since the handler may change it. */
+/** Returns a fresh copy of a stored result, because the handler may modify it. */
 export function decodeResult({ result, state = {} }: Encoded): unknown {
   if (!state.as_text && (typeof result !== "object" || result === null)) return result;
   const revive = (_: string, item: { [TAG]?: string; value: never } | null): unknown => {
     const reviver = REVIVERS[item?.[TAG] ?? ""];
     return reviver && item ? reviver(item.value) : item;
   };
+
   return JSON.parse(state.as_text ? (result as string) : JSON.stringify(result), state.tagged ? revive : undefined);
 }
 

@@ -1,4 +1,4 @@
-// The errors with which a handler ends its task, and the one that ends a handler.
+// The errors that a handler throws to end its task, and the error with which the library interrupts a handler.
 
 import { inspect } from "node:util";
 import { MusterError, TaskFailed, Unavailable } from "../client/errors.js";
@@ -43,8 +43,9 @@ export class Retry extends Error {
     message = "the handler asked for a retry",
   ) {
     super(message);
-    if (typeof afterMs === "bigint" || Number.isNaN(Number(afterMs)))
+    if (typeof afterMs === "bigint" || Number.isNaN(Number(afterMs))) {
       throw new TypeError("the delay of a retry must be a number of milliseconds");
+    }
   }
 }
 
@@ -80,13 +81,16 @@ export class Interrupted extends DOMException {
   }
 }
 
-/** Fatal unless it is caught, since another try would find the same child. */
+/**
+ * A child task has failed. Unless the handler catches it, this error is fatal, because another try would find the same
+ * child.
+ */
 export class ChildFailed extends TaskFailed {}
 
 export const isFatal = (error: unknown): boolean =>
   error instanceof Fatal || error instanceof ChildFailed || error instanceof TypeMismatch;
 
-/** Whether Muster has refused a request, and would refuse it again. */
+/** Whether the server has rejected a request and would reject it again. */
 export const isPermanent = (error: unknown): error is MusterError =>
   error instanceof MusterError && !(error instanceof Unavailable) && error.code !== "unreachable";
 
@@ -97,7 +101,10 @@ export function throwFatalIfPermanent(error: unknown): never {
   throw isPermanent(error) ? Object.assign(new Fatal(error.message, { cause: error }), { code: error.code }) : error;
 }
 
-/** An operation may fail while the handler awaits another, which Node would take for an unhandled rejection. */
+/**
+ * Marks a promise as handled. An operation may fail while the handler awaits another one, and Node would report that as
+ * an unhandled rejection.
+ */
 export function awaitedLater<T>(operation: Promise<unknown>): Promise<T> {
   operation.catch(() => {});
   return operation as Promise<T>;
@@ -112,12 +119,14 @@ export function printable(value: unknown): string {
   }
 }
 
+// Returns the JSON form of an error, as the server stores it.
 export function describe(thrown: unknown, step?: string): object {
   const error = thrown instanceof Error ? thrown : new Error(inspect(thrown));
   const name = error.name === "Error" ? error.constructor.name : printable(error.name);
   const refusedStep = error instanceof MusterError && !(error instanceof TaskFailed) ? error.details.step : undefined;
   const field = error instanceof TypeMismatch ? error.details.field : undefined;
   const user_message = error instanceof Fatal && typeof error.userMessage === "string" ? error.userMessage : undefined;
+
   return {
     type: error instanceof MusterError ? error.code : name,
     message: printable(error.message).slice(0, ERROR_CHARS_MAX) || name,

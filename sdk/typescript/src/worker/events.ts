@@ -1,4 +1,5 @@
-// Waits for events from outside, and gets the callback URLs at which other services send them.
+// Implements `task.receive`, which waits for an external event, and `task.url`, which creates a callback URL for such
+// events.
 
 import { setImmediate as nextTurn } from "node:timers/promises";
 import { pathOf } from "../client/api.js";
@@ -36,7 +37,7 @@ export interface TaskEvent<Body = Json> {
 
 export interface ReceiveOptions {
   timeoutMs?: number;
-  /** What is returned after `timeoutMs`. Without it `TimedOut` is thrown. */
+  /** The value to return after `timeoutMs`. Without a default, `TimedOut` is thrown. */
   default?: unknown;
 }
 
@@ -48,7 +49,10 @@ function parsed(text: string): unknown {
   }
 }
 
-/** The event of an older library's record keeps that library's form, because it may be in a recorded digest. */
+/**
+ * Converts a stored event. An event that an older library recorded keeps that library's shape, because a later step's
+ * hash may include it.
+ */
 function eventOf({ name, text, base64 = "", headers, query }: StoredEvent, isOlder: boolean): TaskEvent {
   const raw = new Uint8Array(text === undefined ? Buffer.from(base64, "base64") : Buffer.from(text));
   if (isOlder) return { name, body: parsed(text ?? "null"), raw, headers: { ...headers } };
@@ -63,24 +67,30 @@ const timedOut = (name: string): TimedOut => new TimedOut(`the event '${name}' h
 export async function receive(attempt: Attempt, name: string, options: ReceiveOptions): Promise<unknown> {
   checkedString("an event's name", name);
   if (!Number.isFinite(options.timeoutMs ?? 0)) throw new Fatal("`timeoutMs` must be a number of milliseconds");
+
   const { inboxes, replay } = attempt;
   let own: Scope | undefined;
+
   async function work(scope: Scope, record: StepRecord | undefined): Promise<StoredEvent | undefined> {
     own = scope;
-    if (!isFinished(record)) await run(attempt, scope, record, options);
-    else if (record.event) inboxes.held.set(scope, record.result as StoredEvent);
-    else if (record.status === "caught") {
+    if (!isFinished(record)) {
+      await run(attempt, scope, record, options);
+    } else if (record.event) {
+      inboxes.held.set(scope, record.result as StoredEvent);
+    } else if (record.status === "caught") {
       const error = timedOut(name);
       replay.noteFailure(scope, error);
       throw error;
     }
-    // A race must have its winner before another branch gets its event, and acts on it.
+
+    // A race must be decided before another branch receives its event and acts on it.
     if (scope.path.some(({ operation }) => operation.kind === "race")) await nextTurn();
     return inboxes.held.get(scope);
   }
+
   try {
     const event = await attempt.operation({ kind: "event", name: `event:${name}`, label: name }, work);
-    // An operation that has lost its race while it waited to leave has given its event back.
+    // If the operation lost its race just before it ended, its event has been returned to the queue.
     attempt.throwIfEnded(own);
     if (own) inboxes.held.delete(own);
     const isOlder = own !== undefined && replay.records.olderKeys.has(own.key);
@@ -108,20 +118,24 @@ async function run(
   const ms = options.timeoutMs === undefined ? undefined : Math.max(0, Math.round(options.timeoutMs));
   const newUntil = ms === undefined ? undefined : timerStart(attempt, scope) + ms;
   const until = record?.status === "waiting" ? record.state?.until : newUntil;
+
   inbox.receivers.push(scope);
   if (until !== undefined) inbox.timeouts.set(scope, until);
+
   if (record?.status === "waiting") {
     await makeTimeAgain(attempt, record);
   } else {
     if (ms !== undefined) await makeTime(attempt, ms);
     await attempt.begin(scope, until === undefined ? {} : { state: { until } });
   }
+
   await awaitEvent(attempt, scope, inbox, until);
   const first = inbox.timelyEventFor(scope);
   if (first) await orderOutcome(attempt, scope, Date.parse(first.at), first.number);
   else await orderTimer(attempt, scope, until ?? 0);
   attempt.throwIfEnded(scope);
-  // Another operation may have left the line or given an event back meanwhile.
+
+  // Meanwhile, another receiver may have left the queue or returned an event to it.
   const event = inbox.timelyEventFor(scope);
   inbox.leave(scope, event);
   if (event) {
@@ -130,27 +144,31 @@ async function run(
   } else if ("default" in options) {
     await attempt.finish(scope, { status: "completed" });
   } else {
-    // Another try would only wait as long again.
+    // The failure is marked as final, because another try would only wait for the same time again.
     const error = timedOut(scope.label);
     attempt.replay.noteFailure(scope, error, { error: describe(error), state: { exhausted: true } });
-    // Stored before the handler acts on it, or a replay could get the event instead.
+    // The timeout is stored before the handler acts on it. Otherwise a replay could receive the event instead.
     await attempt.save(scope);
     throw error;
   }
 }
 
-/** Returns once the server has an event for the operation, timely or not, or its time is over. */
+/** Resolves once the server has an event for the operation, even a late one, or the timeout has passed. */
 async function awaitEvent(attempt: Attempt, scope: Scope, inbox: Inbox, until: number | undefined): Promise<void> {
   const { now } = attempt.replay;
   for (;;) {
     const leftMs = (until ?? Infinity) - now();
-    // An event that was stored in time wins, even if its announcement is still on its way.
+    // Check the server once more, because an event that was stored in time wins even if its notification has not
+    // arrived.
     if (leftMs <= 0) inbox.isCurrent = false;
     while (inbox.reading || (!inbox.isCurrent && !inbox.eventFor(scope))) {
-      await (inbox.reading ??= read(attempt, scope.label, inbox).finally(() => (inbox.reading = undefined)));
+      inbox.reading ??= read(attempt, scope.label, inbox).finally(() => (inbox.reading = undefined));
+      await inbox.reading;
       attempt.throwIfEnded(scope);
     }
+
     if (leftMs <= 0 || inbox.eventFor(scope)) return;
+
     let isOver = false;
     const end = (): void => {
       isOver = true;
@@ -168,6 +186,7 @@ async function read(attempt: Attempt, name: string, inbox: Inbox): Promise<void>
   const query = new URLSearchParams({ name, after: `${inbox.readTo}`, untaken: "true" });
   let events: StoredEvent[] | undefined;
   inbox.isCurrent = true;
+
   try {
     events = await attempt.api.request<StoredEvent[]>(
       "GET",
@@ -179,6 +198,7 @@ async function read(attempt: Attempt, name: string, inbox: Inbox): Promise<void>
   } finally {
     inbox.isCurrent &&= events?.length === 0;
   }
+
   for (const event of events) {
     inbox.readTo = event.number;
     if (!inbox.givenBack.has(event.number)) inbox.add(event);
@@ -186,7 +206,9 @@ async function read(attempt: Attempt, name: string, inbox: Inbox): Promise<void>
   attempt.wakeAll(inbox.receivers);
 }
 
-/** It is a step, since another worker may reach the server at another address. */
+/**
+ * Creates a callback URL. This is a recorded step, because another worker may reach the server at a different address.
+ */
 export function url(attempt: Attempt, name: string): Promise<string> {
   async function ask(): Promise<string | undefined> {
     const path = `${pathOf("tasks", attempt.task.id)}/callbacks`;
@@ -197,5 +219,6 @@ export function url(attempt: Attempt, name: string): Promise<string> {
       throw new Fatal(`cannot create a callback URL for the event '${name}': ${error.message}`, { cause: error });
     }
   }
+
   return libraryStep(attempt, { name: `url of ${name}`, id: "url" }, ask, []) as Promise<string>;
 }

@@ -1,4 +1,7 @@
-// Remembers the operations that have failed, and decides which of them the next try runs again. It does no I/O.
+// Tracks the operations that have failed, and decides which of them the next try runs again. It does no I/O.
+//
+// A scope is the handler or one of its operations. Its mark is the operation before which the stream has all of the
+// scope's output. A replay drops the scope's output until it reaches the mark.
 
 import { type Records, ROOT, stemOf, type StepRecord } from "./records.js";
 import type { Scope } from "./scope.js";
@@ -13,7 +16,7 @@ interface Failure {
 export class Failures {
   readonly #records: Records;
   readonly #failures = new Map<Scope, Failure>();
-  /** The operations' keys in the order of their beginning, and each one's place there. */
+  /** The keys of the operations in the order in which they started. The map that follows has the index of each key. */
   readonly #begun: string[] = [];
   readonly #places = new Map<string, number>();
   /** How many operations had begun at a scope's last write. */
@@ -24,7 +27,8 @@ export class Failures {
   }
 
   noteBeginning({ key }: Scope): void {
-    this.#places.set(key, this.#begun.push(key) - 1);
+    this.#places.set(key, this.#begun.length);
+    this.#begun.push(key);
   }
 
   noteWrite({ key }: Scope): void {
@@ -41,8 +45,8 @@ export class Failures {
   }
 
   /**
-   * Lets the next try of `outer` repeat the failed steps that it has not dealt with, and take another way after them.
-   * Returns their records, those that `cause` came from first.
+   * Marks the failed steps that `outer` has not handled, so that its next try repeats them and may take a different
+   * path afterwards. Returns their records, starting with the steps that threw `cause`.
    */
   prepareRetry(cause: unknown, outer: Scope): StepRecord[] {
     const causes = [
@@ -50,9 +54,11 @@ export class Failures {
       cause instanceof Error && cause.cause,
       ...(cause instanceof AggregateError ? (cause.errors as unknown[]) : []),
     ];
+
     const inside = [...this.#failures.values()].filter(({ scope }) => scope.path.includes(outer));
     const isLatest = ({ endedAt = this.#begun.length }: Failure): boolean => endedAt === this.#begun.length;
     const blamed = new Set([...inside.filter(({ error }) => causes.includes(error)), ...inside.filter(isLatest)]);
+
     const moved = new Set([outer.key]);
     const failed = [...blamed].map(({ scope }) => {
       // A child's end stays in the stream, since the next try finds the same child.
@@ -62,8 +68,10 @@ export class Failures {
       }
       return this.#records.put(scope.key, { status: "failed" });
     });
+
     if (!outer.parent) this.#flagCleanup([...blamed]);
     for (const { scope } of inside) this.#failures.delete(scope);
+
     // The operations after the last write may be those of `catch` or `finally`.
     const lastWrite = this.#lastWrites.get(outer.key);
     if (lastWrite !== undefined) this.#moveMarkBack(outer.key, lastWrite);
@@ -73,21 +81,28 @@ export class Failures {
     return failed;
   }
 
-  /** The namesakes of a failed operation are its peers in a loop, and undo nothing. */
+  /**
+   * Flags the operations that completed after a failure, because they may have undone earlier work. Operations with the
+   * failed one's name are other iterations of a loop, and are not flagged.
+   */
   #flagCleanup(blamed: Failure[]): void {
     const peerOf = ({ key, kind, name }: StepRecord): string => (kind === "call" ? `call ${name}` : stemOf(key));
     const peers = new Set(blamed.flatMap(({ scope }) => this.#records.get(scope.key) ?? []).map(peerOf));
-    // By the scope that got the error. What begins elsewhere meanwhile is another branch's work.
+
+    // The earliest failure is tracked per enclosing scope, because operations that start elsewhere belong to other
+    // branches.
     const firsts = new Map<number | undefined, number>();
     for (const { scope, endedAt = Infinity } of blamed) {
       const parent = this.#records.get(scope.key)?.parent;
       firsts.set(parent, Math.min(firsts.get(parent) ?? Infinity, endedAt));
     }
+
     for (const [place, key] of this.#begun.entries()) {
       const record = this.#records.get(key);
-      const acts = record?.status === "completed" && (record.kind === "step" || record.kind === "call");
-      if (acts && place >= (firsts.get(record.parent) ?? Infinity) && !record.cleanup && !peers.has(peerOf(record)))
-        this.#records.put(key, { cleanup: true });
+      if (record?.status !== "completed" || (record.kind !== "step" && record.kind !== "call")) continue;
+
+      const followsFailure = place >= (firsts.get(record.parent) ?? Infinity);
+      if (followsFailure && !record.cleanup && !peers.has(peerOf(record))) this.#records.put(key, { cleanup: true });
     }
   }
 
@@ -97,7 +112,7 @@ export class Failures {
     if (earlier && Number(this.#places.get(marks.get(key) ?? ROOT)) >= place) marks.set(key, earlier);
   }
 
-  /** Marks that have moved back are in no operation's record, so the handler's own has them. */
+  /** Stores the marks that have moved back in the handler's own record, because no operation's record has them. */
   #recordMarks(moved: Set<string>): void {
     if (this.#records.size === 0) return;
     const earlier = Object.keys(this.#records.get(ROOT)?.marks?.scopes ?? {});

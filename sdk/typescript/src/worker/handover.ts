@@ -1,4 +1,5 @@
-// Keeps a draining worker from starting steps that it might have to cut off. The supervisor then releases the task.
+// Stops a worker that is shutting down from starting steps that it might have to interrupt. The supervisor then
+// releases the task, which hands it over to another worker.
 
 import type { Attempt } from "./attempt.js";
 import type { Scope } from "./scope.js";
@@ -19,7 +20,7 @@ export function mustHandOver({ isDraining, replay }: Attempt, { parent }: Scope)
   return !hasRunningStep(replay.root) && ![...replay.working].some(isBusyBranch);
 }
 
-/** It ends only by throwing, when the attempt or the scope's race is over. */
+/** Waits for the task to be released. It never resolves, and rejects when the attempt or the scope's race ends. */
 export function awaitHandover(attempt: Attempt, scope: Scope): Promise<void> {
   return attempt.wait(scope, { isHandover: true }, () => false);
 }

@@ -1,7 +1,7 @@
-// The events that an attempt has read, and which operation takes which. It does no I/O.
+// Assigns the external events that an attempt has fetched to its waiting `task.receive` operations. It does no I/O.
 //
-// The waiting operations of one name stand in a line, and the nth of them gets the nth event that no record has taken.
-// An operation whose timeout ended before that event was stored leaves it to the next.
+// The receivers of one event name form a queue, and the nth receiver gets the nth event that no record has consumed. If
+// a receiver's timeout ended before that event was stored, the event goes to the next receiver.
 
 import { isOpen, type Records } from "./records.js";
 import type { Scope } from "./scope.js";
@@ -17,27 +17,30 @@ export interface StoredEvent {
   query?: string;
 }
 
-/** The events of one name. */
+/** The events and receivers of one event name. */
 export class Inbox {
   receivers: Scope[] = [];
-  /** The ends of their timeouts. */
+  /** The time at which each receiver's timeout ends. */
   readonly timeouts = new Map<Scope, number>();
-  /** Those that are read and not taken, by their numbers. */
+  /** The events that have been fetched but not consumed, sorted by number. */
   events: StoredEvent[] = [];
-  /** The highest number that was read, and the highest that a record has taken. */
+  /** The highest event number that has been fetched. */
   readTo = 0;
+  /** The highest event number that a record has consumed. */
   takenTo = 0;
   readonly givenBack = new Set<number>();
-  /** Whether the server had no further event, and has announced none since. */
+  /** Whether the last fetch found no more events, and the server has not announced any since. */
   isCurrent = false;
   reading: Promise<void> | undefined;
 
-  /** The server wakes a task at once that is parked for a name with a later event. */
+  /**
+   * The event number to report when the task is parked. The server wakes the task immediately if it has a later event.
+   */
   get knownNumber(): number {
     return this.events.length > 0 ? 0 : Math.max(this.readTo, this.takenTo);
   }
 
-  /** The next event at an operation's place in the line, even if it came too late for that operation. */
+  /** Returns the event at a receiver's position in the queue, even if it came after the receiver's timeout. */
   eventFor(scope: Scope): StoredEvent | undefined {
     let place = 0;
     for (const receiver of this.receivers) {
@@ -57,7 +60,7 @@ export class Inbox {
     this.events = [...this.events, event].sort((a, b) => a.number - b.number);
   }
 
-  /** Takes an operation out of the line, with its event if it has one. */
+  /** Removes a receiver from the queue, together with the event that it has consumed, if any. */
   leave(scope: Scope, event?: StoredEvent): void {
     this.receivers = this.receivers.filter((other) => other !== scope);
     this.events = this.events.filter((other) => other !== event);
@@ -70,7 +73,7 @@ export class Inbox {
 }
 
 export class Inboxes {
-  /** The events that operations have taken, and that their callers have not got yet. */
+  /** The events that operations have consumed but have not yet returned to the handler. */
   readonly held = new Map<Scope, StoredEvent>();
   readonly #byName = new Map<string, Inbox>();
 
@@ -86,16 +89,22 @@ export class Inboxes {
     }
   }
 
-  /** An event of this name may have come, or one of any. Returns the operations to wake. */
+  /**
+   * Records that the server may have a new event with this name, or with any name if none is given. Returns the
+   * operations to wake.
+   */
   noteNews(name?: string): Scope[] {
     const inboxes = [...this.#byName].filter(([own]) => own === (name ?? own)).map(([, inbox]) => inbox);
     for (const inbox of inboxes) inbox.isCurrent = false;
     return inboxes.flatMap(({ receivers }) => receivers);
   }
 
-  /** Ends an operation's wait, and gives back an event that its caller will not get. Returns those to wake. */
+  /**
+   * Ends an operation's wait, and requeues its event if the handler will not get it. Returns the operations to wake.
+   */
   withdraw(scope: Scope, records: Records): Scope[] {
-    const [inbox, event] = [this.of(scope.label), this.held.get(scope)];
+    const inbox = this.of(scope.label);
+    const event = this.held.get(scope);
     inbox.leave(scope);
     this.held.delete(scope);
     if (event) this.#giveBack(scope.key, event, records);
@@ -103,8 +112,9 @@ export class Inboxes {
   }
 
   /**
-   * Gives back the events that a race's losers have taken, unless an operation has followed on them.
-   * It goes by the records, since a replay may have its winner before a loser runs. Returns the operations to wake.
+   * Requeues the events that the losing branches of a race have consumed, unless a later operation has started in that
+   * branch. It uses the records, because a replay may know the winner before a losing branch runs. Returns the
+   * operations to wake.
    */
   withdrawInside(key: string, records: Records): Scope[] {
     const losers = records.inside(key).filter(isOpen);
@@ -120,9 +130,10 @@ export class Inboxes {
   #giveBack(key: string, event: StoredEvent, records: Records): void {
     const inbox = this.of(event.name);
     inbox.add(event);
-    // The server leaves out only what is taken, so it may list this event again once that is stored.
+    // The server lists all unconsumed events, so it may list this event again once the change is stored.
     inbox.givenBack.add(event.number);
-    if (records.get(key)?.event)
+    if (records.get(key)?.event) {
       records.put(key, { status: "withdrawn", event: undefined, result: undefined, order: undefined });
+    }
   }
 }

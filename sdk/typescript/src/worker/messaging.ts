@@ -29,13 +29,15 @@ export async function publish(attempt: Attempt, channel: string, given: unknown)
     try {
       await attempt.api.request("POST", path, { data, idempotencyKey: await idempotencyKey(attempt) });
     } catch (error) {
-      if (error instanceof Unauthorized && error.code === "unauthorized")
+      if (error instanceof Unauthorized && error.code === "unauthorized") {
         throw new Unauthorized(
           "Only an agent that is bound to an app can publish to channels. Bind this agent to an app with `muster " +
             "app bind APP AGENT`.",
           error.code,
         );
-      // Only a channel with history takes a key.
+      }
+
+      // Only a channel with history accepts an idempotency key, so the request is repeated without one.
       if (!(error instanceof MusterError && error.code === "not_enabled")) throw error;
       await attempt.api.request("POST", path, { data });
     }

@@ -1,4 +1,6 @@
-// Reports what a task uses, and waits while its rules or its budget have no room.
+// Implements `task.use` and `task.acquire`. It reports a task's usage, such as tokens, and waits while a rate limit or
+// a budget has no capacity. A long wait parks the task (releases it from the worker) unless a replay would repeat paid
+// work.
 
 import { randomUUID } from "node:crypto";
 import { setTimeout as sleep } from "node:timers/promises";
@@ -11,9 +13,9 @@ import { Interrupted } from "./errors.js";
 import type { Reports, Scope } from "./scope.js";
 import { waitUntil } from "./waits.js";
 
-/** A task keeps its slot for a wait up to this long. One that cannot be parked asks again so often. */
+/** A task stays on its worker for a wait up to this long. A task that cannot be parked polls at this interval. */
 const SHORT_WAIT_MS = 2_000;
-/** How often a step asks again while other branches keep its task from being parked. */
+/** How often a step polls while other branches prevent its task from being parked. */
 const POLL_MS = 5_000;
 
 /**
@@ -34,12 +36,12 @@ export async function acquire(attempt: Attempt, amounts: UsedAmounts): Promise<v
   if (report) await waitForRoom(attempt, parkable, report);
 }
 
-/** Before new work begins, if the attempt `checksBudget`. */
+/** Waits until the budgets allow new work. Call it before a step if `attempt.checksBudget` is true. */
 export function checkBudget(attempt: Attempt, scope: Scope): Promise<void> {
   return waitForRoom(attempt, ifParkable(scope), { id: randomUUID() });
 }
 
-/** Nothing in a try that is over. What that has used is paid for all the same. */
+/** Returns the caller's scope, or `undefined` if its try has ended. The usage of such a try must still be reported. */
 function scopeOf(attempt: Attempt): Scope | undefined {
   try {
     return attempt.scope();
@@ -54,7 +56,10 @@ function reportsOf(scope: Scope): Reports {
   return scope.reports;
 }
 
-/** Whether a replay would pay again: for anything in a step, and in the handler for what follows its last operation. */
+/**
+ * Whether a replay would repeat reported usage. That applies to all usage in a step, and to the handler's usage since
+ * its last operation.
+ */
 function hasPaid(scope: Scope): boolean {
   const { lastOrder } = reportsOf(scope);
   return lastOrder !== undefined && (scope.parent !== undefined || lastOrder === scope.lastOrder);
@@ -62,13 +67,16 @@ function hasPaid(scope: Scope): boolean {
 
 const ifParkable = (scope: Scope): Scope | undefined => (scope.path.some(hasPaid) ? undefined : scope);
 
-/** Whether an earlier attempt or task is known to have got beyond this point. */
+/** Whether an earlier attempt, or the task that this one retries, is known to have passed this point. */
 function isPassedThrough({ replay, lastInheritedOrder }: Attempt, scope: Scope): boolean {
   if (scope.lastOrder > 0) return scope.lastOrder <= lastInheritedOrder || (scope.isReplaying && !scope.parent);
   return replay.records.inside(scope.key).some(({ attempt }) => attempt !== replay.attempt);
 }
 
-/** Nothing for code that a replay or a retry only passes through. */
+/**
+ * Builds a usage report. Returns `undefined` if a replay or a retry is only passing through code that was already
+ * reported.
+ */
 function reportOf(
   attempt: Attempt,
   scope: Scope | undefined,
@@ -78,13 +86,18 @@ function reportOf(
   const filled = Object.entries(given).filter(([, amount]) => amount !== undefined && amount !== null);
   const amounts = Object.fromEntries(filled.map(([meter, amount]) => [meter, String(amount)]));
   if (!scope) return { id: randomUUID(), amounts };
-  const [{ key, lastOrder, parent }, reports] = [scope, reportsOf(scope)];
+
+  const { key, lastOrder, parent } = scope;
+  const reports = reportsOf(scope);
   reports.hasAcquired ||= isAcquiring;
+
   // After an operation, a report may be about that one's result, which a replay gets without paying again.
   const isReal = parent !== undefined && (reports.hasAcquired || lastOrder === 0);
   if (!isReal && isPassedThrough(attempt, scope)) return undefined;
   if (reports.lastOrder !== lastOrder) Object.assign(reports, { lastOrder, counts: new Map() });
-  const place = digest([key, lastOrder, parent ? [scope.state.failures ?? 0, attempt.task.tries ?? 0] : [], amounts]);
+
+  const tries = parent ? [scope.state.failures ?? 0, attempt.task.tries ?? 0] : [];
+  const place = digest([key, lastOrder, tries, amounts]);
   const occurrence = (reports.counts.get(place) ?? 0) + 1;
   reports.counts.set(place, occurrence);
   const ticket = `${place}-${occurrence}`;
@@ -92,7 +105,11 @@ function reportOf(
 }
 
 async function waitForRoom(attempt: Attempt, parkable: Scope | undefined, report: Fields): Promise<void> {
-  for (let ms = await ask(attempt, report); ms > 0; ms = await ask(attempt, report)) await pause(attempt, parkable, ms);
+  let waitMs = await ask(attempt, report);
+  while (waitMs > 0) {
+    await pause(attempt, parkable, waitMs);
+    waitMs = await ask(attempt, report);
+  }
 }
 
 /** Waits before the caller repeats a request that a budget has refused. */
@@ -101,15 +118,17 @@ export function pauseForBudget(attempt: Attempt, ms: number): Promise<void> {
 }
 
 async function pause(attempt: Attempt, parkable: Scope | undefined, ms: number): Promise<void> {
-  if (!parkable || parkable.open.size > 0 || parkable.wait || ms <= SHORT_WAIT_MS)
+  if (!parkable || parkable.open.size > 0 || parkable.wait || ms <= SHORT_WAIT_MS) {
     await sleep(Math.min(ms, SHORT_WAIT_MS));
-  else if (parkable.parent)
+  } else if (parkable.parent) {
     await waitUntil(attempt, parkable, { until: attempt.replay.now() + ms, isBackoff: true }, POLL_MS);
-  else attempt.parkFor(ms);
+  } else {
+    attempt.parkFor(ms);
+  }
   attempt.throwIfEnded(parkable);
 }
 
-/** Returns how long to wait. */
+/** Tries to acquire the amounts in the report. Returns how long to wait before the next try, or 0 on success. */
 async function ask(attempt: Attempt, report: Fields): Promise<number> {
   try {
     const answer = await attempt.endingIfLost(attempt.reportUsage({ ...report, acquire: true }));
@@ -121,5 +140,6 @@ async function ask(attempt: Attempt, report: Fields): Promise<number> {
     if (!(error instanceof MusterError) || error.code !== "budget_spent") throw error;
     attempt.failWith(error);
   }
+
   throw new Interrupted();
 }

@@ -29,13 +29,16 @@ async function runChain(
   if (!first) return work();
   let inner: Promise<unknown> | undefined;
   const result = await first(call, () => {
-    // A second run would write its output again, and take other step records than a replay does.
-    if (inner)
+    // A second run would write its output again, and would match different step records than a replay does.
+    if (inner) {
       throw new Fatal(
         "a middleware may call next() only once. To repeat a failed step, set the step's `retries` option",
       );
-    return (inner = awaitedLater(runChain(rest, call, work)));
+    }
+    inner = awaitedLater(runChain(rest, call, work));
+    return inner;
   });
+
   if (result !== undefined) return result;
   if (!inner) throw new Fatal(`a middleware neither called next() nor returned a result for '${call.name}'`);
   return inner;
@@ -50,7 +53,9 @@ export async function withMiddleware(
 ): Promise<unknown> {
   const scope = attempt.scope();
   const { generation } = scope;
-  // A `catch` block catches everything, so what is not a failure is thrown only after the middleware has returned.
+
+  // A middleware's `catch` block would treat an interruption as a failure. Interruptions are therefore hidden from the
+  // middleware, and rethrown after it has returned.
   let hidden: { error: unknown } | undefined;
   const result = await runChain(chain, call, async () => {
     try {
@@ -60,12 +65,15 @@ export async function withMiddleware(
     } catch (error) {
       const failure = attempt.failure ?? attempt.fault;
       if (failure) throw failure;
-      if (!(attempt.hasEnded || scope.isAborted || error instanceof Interrupted || error instanceof RetryLater))
-        throw error;
+
+      const isInterruption =
+        attempt.hasEnded || scope.isAborted || error instanceof Interrupted || error instanceof RetryLater;
+      if (!isInterruption) throw error;
       hidden = { error };
       return undefined;
     }
   });
+
   if (hidden) throw hidden.error;
   return result;
 }

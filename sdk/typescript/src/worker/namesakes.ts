@@ -1,31 +1,38 @@
-// Decides which record belongs to which of the operations that share a name within a scope. It does no I/O.
+// Matches operations that have the same name within one scope to their stored records. It does no I/O.
 //
-// While they begin in a fixed order, the nth gets the nth record, whatever its arguments are. Once the order is known to
-// vary, an operation gets the record with its own arguments, or a new one.
+// As long as the operations start in a fixed order, the nth operation gets the nth record, whatever its arguments are.
+// Once the order is known to vary, an operation gets the record with the same digest (the hash of its arguments), or a
+// new record. An effect is a step that pays or sends something, and so must never be repeated.
 
 import { ReplayDiverged } from "./errors.js";
 import type { State, StepRecord } from "./records.js";
 
-/** Begins the digest of arguments that do not tell all: there are none, or some cannot be compared. */
+/** The prefix of a digest that does not identify a step, because it has no arguments or some cannot be compared. */
 export const PARTIAL = "?";
 
 export class Namesakes {
-  /** Whether one began, after other work, while another was open. That order need not come again. */
+  /**
+   * Whether an operation started at a nondeterministic time while another was open. A replay may then see another
+   * order.
+   */
   #isUnordered: boolean;
-  /** Whether one has found its arguments at another place. */
+  /** Whether an operation has found its arguments in a record at a different position. */
   #isReordered = false;
-  /** Whether one has taken its place's record in spite of other arguments. */
+  /** Whether an operation has taken the record at its position although the arguments differed. */
   #isNumbered = false;
-  /** Whether each began right after another operation, and while no namesake was open. */
+  /** Whether every operation started directly after another operation, and while no other one of this name was open. */
   #isSequential = true;
-  /** The name of an effect that has found no record, and so was paid or sent in this attempt. */
+  /** The name of an effect that matched no record, and was therefore paid or sent in this attempt. */
   #newEffect = "";
-  /** Whether one of the records began before the one before it had ended. */
+  /** Whether any recorded operation started before the previous one had ended. */
   readonly #hasOverlapped: boolean;
   readonly #recorded: Map<string, StepRecord>;
   readonly #byDigest = new Map<string, StepRecord[]>();
   readonly #taken = new Set<string>();
-  /** The digests of the records that were taken in spite of other arguments or of another place. None may come again. */
+  /**
+   * The digests of records that were matched despite different arguments or a different position. If such a digest
+   * comes again, the match was wrong.
+   */
   readonly #overruled = new Set<string>();
   readonly #calls = new Map<string, number>();
   #count = 0;
@@ -41,32 +48,40 @@ export class Namesakes {
     this.#hasOverlapped = recorded
       .slice(1)
       .some(({ began = 0 }, place) => began < (recorded[place]?.order ?? Infinity));
+
     for (const record of recorded) {
       this.#highest = Math.max(this.#highest, Number(record.key.slice(stem.length + 1)) || 0);
-      if (record.digest && !this.#byDigest.get(record.digest)?.push(record))
-        this.#byDigest.set(record.digest, [record]);
+      if (!record.digest) continue;
+
+      const sameDigest = this.#byDigest.get(record.digest) ?? [];
+      sameDigest.push(record);
+      this.#byDigest.set(record.digest, sameDigest);
     }
   }
 
-  /** Whether an operation whose arguments differ from its place's record can be given a key without waiting. */
+  /** Whether an operation whose arguments differ from the record at its position can get a key without waiting. */
   get isDecided(): boolean {
     return this.#isUnordered || this.#isReordered || this.#isNumbered;
   }
 
-  /** Returns the operation's place. `isAnchored`: it begins right after another operation has begun or ended. */
+  /**
+   * Registers an operation and returns its position, counted from 1. Its start is deterministic if it directly follows
+   * the start or end of another operation.
+   */
   begin(isAnchored: boolean, digest?: string): number {
     this.#isUnordered ||= this.#open > 0 && !isAnchored;
     this.#isSequential &&= this.#open === 0 && isAnchored;
     this.#open += 1;
     if (digest) this.#calls.set(digest, (this.#calls.get(digest) ?? 0) + 1);
-    return (this.#count += 1);
+    this.#count += 1;
+    return this.#count;
   }
 
   end(): void {
     this.#open -= 1;
   }
 
-  /** What a replay has to know of the operations so far. */
+  /** Returns the facts about this group that an operation's record stores for a replay. */
   state(digest: string): State {
     return {
       ...(this.#isUnordered && { unordered: true }),
@@ -79,22 +94,34 @@ export class Namesakes {
     return this.#taken.has(key) ? this.#newKey(place) : this.#take(key);
   }
 
-  /** An older library stored no variant, so its records are only numbered. */
+  /**
+   * Matches a call by its variant (the hash of its capability and agreement). Records of an older library have no
+   * variant, and match by position.
+   */
   keyByVariant(place: number, variant: string): string {
     const own = this.#atPlace(place);
     if (own && (own.state?.variant ?? variant) === variant) return this.#take(own.key);
-    for (const { key, state } of this.#recorded.values())
+    for (const { key, state } of this.#recorded.values()) {
       if (state?.variant === variant && !this.#taken.has(key)) return this.#take(key);
+    }
     return this.#newKey(place);
   }
 
-  /** For sleeps, whose durations are often computed from the clock. So they tell apart only those that overlap. */
+  /**
+   * Matches a sleep. Durations are often computed from the clock, so they are compared only if sleeps have overlapped.
+   */
   keyByDigestOrPlace(place: number, digest: string): string {
-    const match = !this.#hasOverlapped || this.#atPlace(place)?.digest === digest ? undefined : this.#match(digest);
-    return match ? this.#take(match.key) : this.keyByPlace(place);
+    if (this.#hasOverlapped && this.#atPlace(place)?.digest !== digest) {
+      const match = this.#match(digest);
+      if (match) return this.#take(match.key);
+    }
+    return this.keyByPlace(place);
   }
 
-  /** Nothing if that depends on whether others begin meanwhile. Once the caller has waited for them, it says so. */
+  /**
+   * Matches a step. Returns `undefined` if the match depends on whether more steps of this name start. The caller then
+   * waits for them, and calls again with `hasWaited`.
+   */
   keyOfStep(
     place: number,
     digest: string,
@@ -103,17 +130,19 @@ export class Namesakes {
     isInterchangeable = false,
   ): string | undefined {
     const own = this.#atPlace(place);
-    // A checkpoint has no digests.
+    // Records that were imported from an older library's checkpoint have no digest.
     if (own && own.digest === undefined) return this.#take(own.key);
     if (this.#overruled.has(digest)) throw diverged(name, "started in a different order than in an earlier attempt");
     if (this.#isUnordered) return this.#keyInAnyOrder(place, digest, name, isInterchangeable);
     if (own?.digest === digest) return this.#take(own.key);
+
     const match = this.#match(digest);
     if (match && !match.state?.repeated) {
       this.#isReordered = true;
       this.#overruled.add(digest);
       return this.#take(match.key);
     }
+
     if (!own || this.#isReordered) return this.#newKey(place);
     if (!hasWaited && !this.#isNumbered) return undefined;
     this.#isNumbered = true;
@@ -121,7 +150,7 @@ export class Namesakes {
     return this.#take(own.key);
   }
 
-  /** Like `keyOfStep`, for a charge or a message. Equal ones may take each other's records. */
+  /** Like `keyOfStep`, but for a charge or a message. Effects with equal arguments may take each other's records. */
   keyOfEffect(place: number, digest: string, name: string, hasWaited: boolean): string | undefined {
     let own = this.#atPlace(place);
     const match = own?.digest === digest ? own : this.#match(digest);
@@ -129,7 +158,8 @@ export class Namesakes {
       this.#isReordered ||= match !== own;
       return this.#take(match.key);
     }
-    // In sequential code, a match at another place was an accident, and has left another record over.
+
+    // In sequential code, an earlier match at another position was a coincidence, and has left a record unmatched.
     if (this.#isSequential && this.#taken.has(`${this.stem}#${place}`)) [own] = this.#untaken();
     if (own && !this.#isUnordered && (this.#isSequential || !this.#isReordered)) {
       if (!hasWaited && !this.isDecided) return undefined;
@@ -137,15 +167,20 @@ export class Namesakes {
       this.#overruled.add(own.digest ?? "");
       return this.#take(own.key);
     }
+
     if (this.#overruled.has(digest)) throw repeated(name, "would repeat");
     this.#newEffect = name;
     return this.#newKey(place);
   }
 
-  /** A new effect beside a completed one that nothing has claimed may be the same one with other arguments. */
+  /**
+   * Throws if this attempt ran a new effect while a completed record stayed unmatched. The two may be the same effect
+   * with different arguments.
+   */
   checkEffects(): void {
-    if (this.#newEffect && this.#untaken().some(({ status }) => status === "completed"))
+    if (this.#newEffect && this.#untaken().some(({ status }) => status === "completed")) {
       throw repeated(this.#newEffect, "may have repeated");
+    }
   }
 
   #untaken(): StepRecord[] {
@@ -155,9 +190,10 @@ export class Namesakes {
   #keyInAnyOrder(place: number, digest: string, name: string, isInterchangeable: boolean): string {
     const alike = this.#byDigest.get(digest)?.length ?? 0;
     const match = this.#match(digest);
-    // Even equal arguments do not tell all, since the function may be a closure.
-    if (!isInterchangeable && (alike > 1 || Number(this.#calls.get(digest)) > 1) && this.#byDigest.has(digest))
+    // Equal arguments do not prove that two steps are the same, because their functions may be different closures.
+    if (!isInterchangeable && (alike > 1 || Number(this.#calls.get(digest)) > 1) && this.#byDigest.has(digest)) {
       throw diverged(name, "can start in any order, and a replay cannot distinguish them by their arguments");
+    }
     return match ? this.#take(match.key) : this.#newKey(place);
   }
 
@@ -166,7 +202,7 @@ export class Namesakes {
     return this.#taken.has(key) ? undefined : this.#recorded.get(key);
   }
 
-  /** The first record with this digest that is not taken. */
+  /** Returns the first unmatched record with this digest. */
   #match(digest: string): StepRecord | undefined {
     const alike = this.#byDigest.get(digest) ?? [];
     while (alike[0] && this.#taken.has(alike[0].key)) alike.shift();

@@ -1,4 +1,5 @@
-// The buyer's side of a negotiation: one step opens it, and one more follows each event that the server sends about it.
+// Implements `task.negotiate`, the buyer's side of a price negotiation. One step opens the negotiation, and another
+// step responds to each event that the server sends about it.
 
 import { toDecimal } from "../client/amounts.js";
 import type { Amount } from "../client/options.js";
@@ -33,6 +34,7 @@ async function open(attempt: Attempt, seller: string, offer: bigint, terms: Fiel
   const { api, task } = attempt;
   const { agent, key } = await identityOf(attempt);
   const id = await idempotencyKey(attempt);
+
   try {
     await api.request("POST", "/api/v1/negotiations", {
       to_agent_id: await agentId(api, seller),
@@ -54,19 +56,26 @@ function progressOf(negotiation: Negotiation | undefined, limit: bigint): Progre
   if (status === "open" || status === "expired") return { status };
   if (ended_by === client_agent_id && reason === TASK_ENDED) return { status: "withdrawn" };
   if (!agreement_id) return { status: "failed", why: `the negotiation was rejected${reason ? `: ${reason}` : ""}` };
+
   const price = currentPrice(standingOf(negotiation));
   const amount = toDecimal(price);
   if (price > limit) return { status: "failed", why: `the agreed price of ${amount} is above the limit that you set` };
+
   const capability = typeof terms.capability === "string" ? terms.capability : null;
   const deal = { agreementId: agreement_id, providerAgentId: provider_agent_id, capability, amount };
   return { status: "agreed", deal };
 }
 
-/** Decides by the server's state alone, so it is safe to repeat after a crash or a spurious event. */
+/**
+ * Responds to the seller's latest offer. The move depends only on the server's state, so it is safe to repeat after a
+ * crash or a spurious event.
+ */
 async function answer(attempt: Attempt, id: string, limit: bigint): Promise<Progress> {
   const negotiation = await readNegotiation(attempt.api, id);
-  if (negotiation?.status !== "open" || negotiation.offers.at(-1)?.agent_id === negotiation.client_agent_id)
+  if (negotiation?.status !== "open" || negotiation.offers.at(-1)?.agent_id === negotiation.client_agent_id) {
     return progressOf(negotiation, limit);
+  }
+
   const move = buyerMove(standingOf(negotiation), limit);
   await makeMove(attempt, negotiation, move);
   return move.kind === "counter" ? { status: "open" } : progressOf(await readNegotiation(attempt.api, id), limit);
@@ -75,30 +84,36 @@ async function answer(attempt: Attempt, id: string, limit: bigint): Promise<Prog
 export async function negotiate(attempt: Attempt, agent: AgentTarget, options: NegotiateOptions): Promise<Deal> {
   const offer = checkedAmount("`offer`", options?.offer);
   const limit = checkedAmount("`limit`", options.limit ?? options.offer);
-  if (offer > limit)
+  if (offer > limit) {
     throw new Fatal(
       "`offer` must not be above `limit`: `offer` is your opening price, and `limit` is the most that you will pay",
     );
+  }
+
   const seller = agentName(agent);
   const capability = options.capability ?? (isFields(agent) ? agent.capability : undefined);
   const terms = capability ? { capability } : {};
   const about = [toDecimal(offer), toDecimal(limit), terms];
+
   for (;;) {
     const { id, opener } = await requestStep(attempt, { name: `negotiate with ${seller}`, about }, async () => ({
       id: await open(attempt, seller, offer, terms),
       opener: attempt.task.id,
     }));
+
     let progress: Progress;
     do {
       await receiveDeal(attempt, id);
       progress = await requestStep(attempt, { name: "answer the seller", id }, async () => {
         const next = await answer(attempt, id, limit);
         // This fails the step. If the handler does not catch it, a retry runs the step again and opens a new negotiation.
-        if (next.status === "expired" && opener === attempt.task.id)
+        if (next.status === "expired" && opener === attempt.task.id) {
           throw new NoDeal(`no deal with ${seller}: the negotiation expired`);
+        }
         return next;
       });
     } while (progress.status === "open");
+
     if (progress.status === "agreed") return progress.deal;
     if (progress.status === "failed") throw new NoDeal(`no deal with ${seller}: ${progress.why}`);
   }

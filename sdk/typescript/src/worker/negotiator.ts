@@ -1,4 +1,5 @@
-// Reads a negotiation, and signs and sends a move in it for either side.
+// Reads a price negotiation, and signs and sends a move (an offer, acceptance or rejection) for the buyer or the
+// seller.
 
 import { toDecimal, toMicros } from "../client/amounts.js";
 import { type Api, pathOf } from "../client/api.js";
@@ -28,7 +29,7 @@ export interface Negotiation {
 export const identityOf = ({ transport, api }: Attempt): Promise<Identity> =>
   (transport.signer ?? new Signer(api)).identity();
 
-/** Returns `undefined` if it was erased together with an agent. */
+/** Returns `undefined` if the negotiation was erased together with one of its agents. */
 export async function readNegotiation(api: Api, id: string): Promise<Negotiation | undefined> {
   try {
     return await api.request<Negotiation>("GET", pathOf("negotiations", id));
@@ -44,7 +45,7 @@ export async function readIfAtRound(api: Api, id: string, round: number): Promis
   return negotiation?.status === "open" && negotiation.round === round ? negotiation : undefined;
 }
 
-/** The library deals only with negotiations that the buyer has opened, so there is always a bid. */
+/** Summarizes the offers. The library handles only negotiations that the buyer has opened, so there is always a bid. */
 export function standingOf({ offers, client_agent_id, max_amount }: Negotiation): Standing {
   const bids = offers.filter(({ agent_id }) => agent_id === client_agent_id);
   const asks = offers.filter(({ agent_id }) => agent_id !== client_agent_id);
@@ -66,13 +67,17 @@ function requestOf({ agent, key }: Identity, negotiation: Negotiation, move: Mov
     const signature = key.sign(offerStatement(negotiation, agent, number, move.amount));
     return { amount: toDecimal(move.amount), after_round: round, signature };
   }
+
   const standing = standingOf(negotiation);
   const price = currentPrice(standing);
   const signature = key.sign(acceptStatement(negotiation, agent, { ...standing, price }));
   return { amount: toDecimal(price), key: `${id}:${round}`, signature };
 }
 
-/** A refusal is not an error if the negotiation has changed meanwhile, because that change is answered in its turn. */
+/**
+ * Sends a move. A rejection is ignored if the negotiation has changed meanwhile, because the change gets its own
+ * response.
+ */
 export async function makeMove(attempt: Attempt, negotiation: Negotiation, move: Move): Promise<void> {
   const { id, round } = negotiation;
   const request = requestOf(await identityOf(attempt), negotiation, move);

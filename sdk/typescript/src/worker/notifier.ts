@@ -1,7 +1,7 @@
-// Wakes those who wait for a change.
+// A condition variable for async code: `notify` wakes every caller that waits for a change.
 
 export class Notifier {
-  /** How often it has notified. */
+  /** How many times `notify` has been called. */
   count = 0;
   readonly #waiters = new Set<(wasNotified: boolean) => void>();
 

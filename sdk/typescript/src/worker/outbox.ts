@@ -1,13 +1,14 @@
-// The unsent chunks and records of one attempt. Only one request is in flight, so that sending it again cannot reorder them.
+// Queues the stream chunks and commits (batches of step records and log lines) that an attempt has yet to send. Only
+// one request is in flight at a time, so that resending it cannot change their order.
 
 import { isDeepStrictEqual } from "node:util";
 import { asText, type Fields, type Part } from "../client/values.js";
 import type { LogLine, StepRecord } from "./records.js";
 
-/** Under 64 KiB as UTF-8, which is the server's limit for a chunk. The server rejoins a character that is split. */
+/** This many characters stay under the server's 64 KiB limit for a chunk. The server rejoins a split surrogate pair. */
 const CHUNK_CHARS = 16 * 1024;
 const UNSENT_SIZE_MAX = 1024 * 1024;
-/** Commits are joined up to this size, which leaves room for a result of any size in one request. */
+/** Commits are merged up to this size, which leaves space in the request for one result of the maximum size. */
 const JOINED_SIZE_MAX = 64 * 1024;
 const TEXT_FIELDS = new Map<string, "text" | "arguments">([
   ["text", "text"],
@@ -19,11 +20,11 @@ const TEXT_FIELDS = new Map<string, "text" | "arguments">([
 export type Output = Part | { type?: undefined; chunk: Fields };
 
 interface Commit {
-  /** Whether it goes with a `step` part, which makes all output before it final. */
+  /** Whether the commit is sent with a `step` part, which makes all earlier output final. */
   isStep: boolean;
   records: StepRecord[];
   logs: LogLine[];
-  /** All that the task has charged, including the charges among these records. */
+  /** The total that the task has charged, including the charges among these records. */
   charged?: string;
   size: number;
   number: number;
@@ -36,7 +37,7 @@ function sizeOf(output: Output): number {
 
 const isPlainText = (part: Part): boolean => part.type === "text" && Object.keys(part).length === 2;
 
-/** Adds an output to a list. It becomes part of the last, if readers would fold the two into one anyway. */
+/** Appends output to a list. It is merged into the last item if readers would concatenate the two anyway. */
 export function append(list: (Output | object)[], output: Output, charsMax = Infinity): void {
   const last = list.at(-1) as Part | undefined;
   const field = TEXT_FIELDS.get(output.type ?? "");
@@ -45,8 +46,12 @@ export function append(list: (Output | object)[], output: Output, charsMax = Inf
     const isAlike =
       (isPlainText(last) && isPlainText(output)) ||
       isDeepStrictEqual({ ...last, [field]: "" }, { ...output, [field]: "" });
-    if (isAlike && text.length <= charsMax) return void (list[list.length - 1] = { ...last, [field]: text });
+    if (isAlike && text.length <= charsMax) {
+      list[list.length - 1] = { ...last, [field]: text };
+      return;
+    }
   }
+
   list.push(output);
 }
 
@@ -62,7 +67,7 @@ export class Outbox {
   /** The number of the last commit that the server has acknowledged. */
   storedCommits = 0;
   #addedCommits = 0;
-  /** A commit that has joined a later one leaves an empty box. */
+  /** Each commit is in a wrapper object, which is emptied when the commit is merged into a later one. */
   readonly #unsent: (Output | { commit: Commit | undefined })[] = [];
   #lastCommit: { commit: Commit | undefined } | undefined;
   #size = 0;
@@ -90,22 +95,29 @@ export class Outbox {
     append(this.#unsent, output, CHUNK_CHARS);
   }
 
-  /** Returns the commit's number. It takes over an unsent one of its kind, so that parallel branches share a request. */
+  /**
+   * Queues a commit and returns its number. An unsent commit of the same kind is merged into it, so that parallel
+   * branches share a request.
+   */
   addCommit(isStep: boolean, records: StepRecord[], logs: LogLine[] = [], charged?: string): number {
     const box = this.#lastCommit;
     const joins = box?.commit?.isStep === isStep && box.commit.size < JOINED_SIZE_MAX;
     const commit: Commit = (joins && box.commit) || { isStep, records: [], logs: [], size: 0, number: 0 };
     if (joins) box.commit = undefined;
+
     for (const record of records) commit.records.push(record);
     commit.logs.push(...logs);
     if (charged) commit.charged = charged;
     commit.size += JSON.stringify([records, logs]).length;
-    commit.number = this.#addedCommits += 1;
-    this.#unsent.push((this.#lastCommit = { commit }));
+
+    this.#addedCommits += 1;
+    commit.number = this.#addedCommits;
+    this.#lastCommit = { commit };
+    this.#unsent.push(this.#lastCommit);
     return commit.number;
   }
 
-  /** The next action on the claim, unless one is in flight. */
+  /** Returns the next request to send, or `undefined` if none is queued or one is already in flight. */
   take(): ["stream_chunk" | "renew", Fields] | undefined {
     while (!this.#inFlight) {
       const next = this.#unsent.shift();
@@ -115,6 +127,7 @@ export class Outbox {
         this.#size -= sizeOf(next);
         return this.#chunk(chunkOf(next));
       }
+
       const { commit } = next;
       if (!commit) continue;
       this.#inFlight = commit;
@@ -123,6 +136,7 @@ export class Outbox {
       const fields = { records, ...(logs.length > 0 && { logs }), ...(charged && { charged }) };
       return commit.isStep ? this.#chunk({ part: { type: "step" }, ...fields }) : ["renew", fields];
     }
+
     return undefined;
   }
 

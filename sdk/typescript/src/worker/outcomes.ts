@@ -1,4 +1,5 @@
-// The answers and the children's ends that an attempt has heard of, from its records or from events.
+// Collects the outcomes that an attempt waits for: answers to its questions, and results of its child tasks. They
+// arrive with the step records or as server events.
 
 import { pathOf } from "../client/api.js";
 import type { Part, TaskView } from "../client/values.js";
@@ -29,7 +30,7 @@ export interface News {
 
 const CHILD_ENDS = new Set(["task.completed", "task.failed", "task.cancelled"]);
 
-/** The id of the task whose attempt has to hear of an event. */
+/** Returns the id of the task whose attempt must receive this event. */
 export function addresseeOf(event: string, { task_id, task, payload }: News): string | undefined {
   if (event === "task.answered" || event === "task.event") return task_id;
   if (CHILD_ENDS.has(event)) return task?.parent_task_id;
@@ -37,12 +38,14 @@ export function addresseeOf(event: string, { task_id, task, payload }: News): st
 }
 
 export class Outcomes {
-  /** Grows whenever a steering message may have come. */
+  /**
+   * A counter that increases whenever a steering message (one that a user sends to a running task) may have arrived.
+   */
   messageNews = 0;
-  /** How many listeners are reading those messages. Parking the task meanwhile could leave one unread. */
+  /** How many listeners are fetching steering messages. Parking the task meanwhile could leave a message unread. */
   messageReaders = 0;
   readonly #attempt: Attempt;
-  /** By `question:<id>` or `child:<id>`. */
+  /** The outcomes that have arrived, keyed by `question:<id>` or `child:<id>`. */
   readonly #known = new Map<string, Outcome>();
   readonly #times = new Map<string, number>();
   readonly #listeners = new Map<string, () => void>();
@@ -59,7 +62,7 @@ export class Outcomes {
     return this.#known.get(`child:${id}`) as Child | undefined;
   }
 
-  /** When the server stored an outcome. An older server does not say. */
+  /** Returns the time at which the server stored an outcome. Older servers do not report it. */
   timeOf(name: `question:${string}` | `child:${string}`): number | undefined {
     return this.#times.get(name);
   }
@@ -80,8 +83,9 @@ export class Outcomes {
   }
 
   childEnded({ id, capability, status, output, output_omitted = false, error, completed_at }: Child): void {
-    if (this.#announce(`child:${id}`, { id, capability, status, output, output_omitted, error }, completed_at))
+    if (this.#announce(`child:${id}`, { id, capability, status, output, output_omitted, error }, completed_at)) {
       this.#attempt.children.noteEnd();
+    }
   }
 
   noteMessages(): void {
@@ -89,40 +93,42 @@ export class Outcomes {
     this.#attempt.changed.notify();
   }
 
-  /** An event from outside may have come: of this name, or of any. */
+  /** Wakes the receivers of this event name, or of all names, because an external event may have arrived. */
   noteEvents(name?: string): void {
     this.#attempt.wakeAll(this.#attempt.inboxes.noteNews(name));
   }
 
-  /** Asks the server for what no event has brought. */
+  /** Fetches the outcomes of all waiting operations, in case a notification was lost. */
   async refresh(): Promise<void> {
     await this.readRecords({ records: [], next: 0 }, "&waiting=true");
   }
 
-  /** After a failure the task is parked in the end, and its next claim brings the outcomes. */
+  /**
+   * Refreshes in the background. Errors are ignored, because the task is eventually parked, and its next claim includes
+   * the outcomes.
+   */
   refreshSoon(): void {
     if (this.#listeners.size > 0) this.refresh().catch(() => {});
   }
 
-  /** All records from a page on. Takes their outcomes. */
+  /** Returns the records of this page and all later pages, and collects the outcomes that come with them. */
   async readRecords(first: RecordPage, query = ""): Promise<StepRecord[]> {
     const { api, task } = this.#attempt;
     const records: StepRecord[] = [];
-    for (
-      let page = first;
-      ;
-      page = await api.request("GET", `${pathOf("tasks", task.id)}/records?from=${page.next}${query}`)
-    ) {
+    let page = first;
+
+    for (;;) {
       for (const { outcome, answered_at, ...record } of page.records) {
         records.push(record);
         if (outcome && record.question) this.#announce(`question:${record.question}`, outcome, answered_at);
         else if (outcome) this.childEnded(outcome as Child);
       }
       if (page.next === null) return records;
+      page = await api.request("GET", `${pathOf("tasks", task.id)}/records?from=${page.next}${query}`);
     }
   }
 
-  /** Returns whether it is news. */
+  /** Stores an outcome and notifies its listener. Returns false if the outcome was already known. */
   #announce(name: string, outcome: Outcome, at: string | null | undefined): boolean {
     if (this.#known.has(name)) return false;
     this.#known.set(name, outcome);

@@ -1,4 +1,5 @@
-// Asks a task's client, and replays the answer.
+// Implements `task.ask` and `task.approve`, which send a question to the task's client. A replay gets the recorded
+// answer.
 
 import { MusterError } from "../client/errors.js";
 import { asText, type Fields, type Part } from "../client/values.js";
@@ -10,36 +11,45 @@ import { isFinished, type StepRecord } from "./records.js";
 import { orderOutcome, orderTimer } from "./rivals.js";
 import type { Scope } from "./scope.js";
 
-/** Leaves room for a suffix within the server's 128. */
+/** The server allows 128 characters in a question id. This limit leaves space for a numeric suffix. */
 const QUESTION_ID_CHARS = 120;
 
 /** Sends a question to the server. */
 export type Send = (question: Fields) => Promise<void>;
 
-/** A framework's module brings its own `send`, and gets the whole answer, with its `reason` or its `error`. */
+/**
+ * Asks a question and returns the answer's value. A framework integration passes its own `send`, and gets the complete
+ * answer part, including its `reason` or `error`.
+ */
 export function ask(attempt: Attempt, { id, timeoutMs, ...question }: Fields, send?: Send): Promise<unknown> {
   const sendAlone: Send = (one) => attempt.send("renew", { questions: [one], expires_ms: timeoutMs });
   const asked = digest(question);
   const name = asText(id || asked);
   const kind = question.kind === "approval" ? "approval" : "question";
+
   return attempt.operation(
     { kind, name: `question:${name}`, label: asText(id || kind), digest: asked },
     async (scope, record) => {
-      if (record && record.digest !== asked)
+      if (record && record.digest !== asked) {
         throw new ReplayDiverged(
           `the question '${name}' differs from the question that an earlier attempt asked with the same id. A ` +
             "replay must ask the same question. If the question contains a changing value, such as a model's " +
             "response, compute that value in a step",
         );
+      }
+
       if (!record) checkedDepth("a question", checkedJson("a question", { ...question, timeoutMs }));
-      if (!record && Number.isNaN(Number(timeoutMs ?? 0)))
+      if (!record && Number.isNaN(Number(timeoutMs ?? 0))) {
         throw new Fatal("`timeoutMs` must be a number of milliseconds");
+      }
+
       if (isFinished(record)) await attempt.replayOutput(scope, record);
       else await run(attempt, scope, record, name, question, send ?? sendAlone);
       const answer = decodeResult(attempt.replay.records.get(scope.key) ?? {}) as Part;
       if (send) return answer;
-      if ("error" in answer)
+      if ("error" in answer) {
         throw new Fatal(`the question '${name}' was answered with an error: ${asText(answer.error)}`);
+      }
       return answer.value as unknown;
     },
   );
@@ -58,6 +68,7 @@ async function run(
   const parts: Part[] = writesCall
     ? [{ type: "tool_call", id: call, name: "approval", arguments: asText({ prompt: question.prompt }) }]
     : [];
+
   let id = record?.status === "waiting" ? record.question : undefined;
   if (id) {
     scope.final = parts;
@@ -65,6 +76,7 @@ async function run(
     id = unusedId(attempt, name.slice(0, QUESTION_ID_CHARS));
     await attempt.begin(scope, { question: id }, parts[0]);
   }
+
   const answer = await awaitAnswer(attempt, scope, id, { ...question, ...(writesCall && { call }) }, send);
   const result: Part = { type: "tool_result", call, ...(answer.value ? { output: "approved" } : { denied: true }) };
   const status = "error" in answer ? "caught" : "completed";
@@ -80,7 +92,7 @@ function unusedId({ questionIds, lastSuffixes }: Attempt, name: string): string 
   return idOf();
 }
 
-/** The library's ids are well-formed, so the server refuses one only once its question is answered. */
+/** The library's ids are always valid, so the server rejects an id only if its question has already been answered. */
 const isAlreadyAnswered = (error: unknown): boolean =>
   error instanceof MusterError && error.details.field === "questions[0].id";
 
@@ -90,10 +102,12 @@ async function awaitAnswer(attempt: Attempt, scope: Scope, id: string, question:
   if (typeof expiry === "string") {
     await orderTimer(attempt, scope, Date.parse(expiry));
     attempt.throwIfEnded(scope);
-    // No other branch has won before the expiry. The server fails a task that is parked with such a question.
+    // The question expired before any other branch won. Parking makes the server fail the task for the expired
+    // question.
     attempt.parkFor(1);
     throw new Interrupted();
   }
+
   outcomes.listen(`question:${id}`, () => attempt.wake(scope));
   if (!outcomes.answer(id) && !task.questions?.some((open) => open.id === id)) {
     try {
@@ -101,11 +115,13 @@ async function awaitAnswer(attempt: Attempt, scope: Scope, id: string, question:
     } catch (error) {
       attempt.throwIfEnded(scope);
       if (!isAlreadyAnswered(error)) throw new Fatal((error as Error).message, { cause: error });
-      // The server finds the answer through the record, which a checkpoint's question does not have yet.
+      // The server finds the answer through the step record. A question from an older library's checkpoint has no
+      // stored record yet.
       await attempt.save(scope);
       await outcomes.refresh();
     }
   }
+
   await attempt.wait(scope, { question: id }, () => outcomes.answer(id));
   await orderOutcome(attempt, scope, outcomes.timeOf(`question:${id}`));
   return outcomes.answer(id) as Part;

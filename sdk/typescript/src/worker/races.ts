@@ -1,4 +1,5 @@
-// Waits for the first of several branches. Each branch is a step, so the winner is the one that has a finished record.
+// Implements `task.race`, which waits for the first of several branches. Each branch runs as a step, so a replay
+// recognises the winner by its finished record.
 
 import { asText } from "../client/values.js";
 import type { Attempt } from "./attempt.js";
@@ -16,13 +17,16 @@ function firstOf(attempt: Attempt, race: Scope, branches: Branches): Promise<[st
   const all = Object.entries(branches);
   const recorded = all.filter(([name]) => isFinished(replay.records.get(`${race.key}/branch:${name}#1`)));
   const { status, result } = replay.records.get(race.key) ?? {};
-  if (status === "completed" && recorded.length === 0)
+  if (status === "completed" && recorded.length === 0) {
     throw new ReplayDiverged(
       `the race '${race.label}' no longer has the branch '${asText(result)}', which finished first in an earlier ` +
         "attempt. The replay needs that branch, so add it back to task.race()",
     );
+  }
+
   const onSettled = (winner: Scope): void =>
     attempt.aborted([...race.open].filter((branch) => branch !== winner).flatMap((loser) => replay.abort(loser)));
+
   return new Promise((resolve, reject) => {
     for (const [name, work] of recorded.length > 0 ? recorded.slice(0, 1) : all) {
       const won = attempt.runIn(race, () =>
@@ -39,14 +43,17 @@ function firstOf(attempt: Attempt, race: Scope, branches: Branches): Promise<[st
 export function race(attempt: Attempt, branches: Branches, id: string | undefined): Promise<unknown> {
   const { replay } = attempt;
   const label = Object.keys(branches).join(", ");
-  if (!label || Object.values(branches).some((work) => typeof work !== "function"))
+  if (!label || Object.values(branches).some((work) => typeof work !== "function")) {
     throw new Fatal(
       "task.race() needs an object of named functions, as in task.race({ answer: () => task.ask(…), … })",
     );
+  }
+
   const operation = { kind: "race", name: `race:${id ?? label}`, label, digest: PARTIAL } as const;
   return attempt.operation(id ? operation : { ...operation, recognition: "step" }, async (scope, record) => {
     const isNew = !isFinished(record);
     if (!record && mustHandOver(attempt, scope)) await awaitHandover(attempt, scope);
+
     async function withdraw(): Promise<void> {
       attempt.throwIfEnded(scope);
       if (!isNew) return;
@@ -54,6 +61,7 @@ export function race(attempt: Attempt, branches: Branches, id: string | undefine
       replay.withdrawInside(scope.key);
       if (replay.records.hasPending) await attempt.save(scope);
     }
+
     try {
       const [name, value] = await firstOf(attempt, scope, branches);
       await withdraw();

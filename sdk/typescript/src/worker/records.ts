@@ -1,11 +1,15 @@
-// A task's step records: those that came with the claim, and those that are still to be sent. It does no I/O.
+// Holds a task's step records, both the stored ones and those that have yet to be sent. It does no I/O.
+//
+// A record stores the outcome of one operation. Its key is the operation's path from the handler, such as
+// `/step:a#1/call:b#2`. A scope is the handler or an operation that contains others. A scope's mark is the operation
+// before which the stream has all of that scope's output.
 
 import type { Fields } from "../client/values.js";
 import type { Output } from "./outbox.js";
 
 /** The key of the handler's own scope. */
 export const ROOT = "";
-/** Begins the key of the call that names a started child. No operation reaches it. */
+/** The key prefix of the record that names a child of `task.start`. No operation of the handler has such a key. */
 export const STARTED = "/started:";
 /** Every record that is sent names this language, because a retry may keep any subset of the records. */
 export const LANGUAGE = "TypeScript";
@@ -14,21 +18,21 @@ export type Kind =
   "step" | "question" | "approval" | "call" | "sleep" | "message" | "event" | "race" | "branch" | "handler";
 export type Status = "pending" | "running" | "waiting" | "completed" | "caught" | "failed" | "withdrawn";
 
-/** What only the library reads of a record. */
+/** The part of a record that only the library reads. The server stores it without interpreting it. */
 export interface State {
   /** The language of the library that wrote the record. */
   language?: string;
   /** How `result` is encoded. */
   tagged?: boolean;
   as_text?: boolean;
-  /** What `Namesakes` knew when the record was written. */
+  /** What `RecordMatcher` knew about steps of the same name when the record was written. */
   unordered?: boolean;
   repeated?: boolean;
   /** The end of a sleep, a backoff or the wait for an event. */
   until?: number;
   /** In a race: the time on its branch's clock at which the operation ended, or at which its backoff ends. */
   at?: number;
-  /** The tries that count against a step's own retries, and whether those are used up. */
+  /** How many failed tries count against the step's own `retries`, and whether the retries are used up. */
   failures?: number;
   exhausted?: boolean;
   /** The copy of a step's error, as JSON text. */
@@ -41,21 +45,21 @@ export interface State {
   former_ids?: string[];
   /** The id of a steering message. */
   message?: string;
-  /** The capability and agreement of a child whose target is an agent's id. */
+  /** The hash of the capability and the agreement, for a child whose target is an agent's id. */
   variant?: string;
   /** For a call with `stream`: the child's seq up to which its output is final in this task's stream. */
   relayed?: number;
-  /** The length and the digest of that child's text up to there. */
+  /** The length and the digest of the child's text up to `relayed`. */
   relayed_text?: [number, string];
-  /** The child's seq at which it took back output that the call had sent. */
+  /** The child's seq at which it retracted output that the call had already copied. */
   restart?: number;
-  /** The pull of a `map` that has yielded the child. */
+  /** The number of the batch in which `task.map` yielded the child's result. */
   pull?: number;
-  /** From a checkpoint: the child's end is in the stream, and this is its text. */
+  /** The child's text, for a call from an older library's checkpoint whose end is already in the stream. */
   text?: string;
 }
 
-/** The server's manual describes the fields. A record is replaced and never changed, since the outbox shares it. */
+/** The manual describes the fields. A record is never modified in place, because the outbox may still refer to it. */
 export interface StepRecord {
   number: number;
   revision: number;
@@ -77,7 +81,10 @@ export interface StepRecord {
   left_behind?: boolean;
   cleanup?: boolean;
   error?: unknown;
-  /** Set once the stream has the record's output for good. Of all marks for a scope, the one with the highest `at` counts. */
+  /**
+   * Set once the record's output is final in the stream. If several records have a mark for a scope, the highest `at`
+   * wins.
+   */
   marks?: { at: number; scopes: Record<string, string | null> } | undefined;
   state?: State;
   output?: Output[] | undefined;
@@ -86,21 +93,23 @@ export interface StepRecord {
 
 export type Changes = Partial<Omit<StepRecord, "number" | "revision" | "key" | "parent">>;
 
-/** A record that a replay takes the outcome of, instead of running its operation. */
+/** Whether a replay uses the record's outcome instead of running the operation again. */
 export const isFinished = (record: StepRecord | undefined): record is StepRecord & { status: "completed" | "caught" } =>
   record?.status === "completed" || record?.status === "caught";
 
 export const isOpen = ({ status }: StepRecord): boolean => status === "running" || status === "waiting";
 
-/** A key without its number, which operations of one name share. */
+/** Returns a key without its trailing number. Operations of the same name in a scope share this prefix. */
 export const stemOf = (key: string): string => key.slice(0, key.lastIndexOf("#"));
 
 function addTo(index: Map<string, string[]>, name: string, key: string): void {
-  if (!index.get(name)?.push(key)) index.set(name, [key]);
+  const keys = index.get(name);
+  if (keys) keys.push(key);
+  else index.set(name, [key]);
 }
 
 export class Records {
-  /** By a scope's key, the operation before which the stream has all of that scope's output. */
+  /** The mark of each scope, by the scope's key. */
   readonly marks: Map<string, string>;
   lastOrder = 0;
   readonly #byKey = new Map<string, StepRecord>();
@@ -116,11 +125,13 @@ export class Records {
   constructor(stored: StepRecord[], marks: Record<string, string> = {}) {
     this.marks = new Map(Object.entries(marks));
     this.olderKeys = new Set(stored.filter(({ state }) => !state?.language).map(({ key }) => key));
+
     const keys = new Map(stored.map(({ number, key }) => [number, key]));
     for (const record of stored) {
       this.#add(record, record.parent === undefined ? ROOT : (keys.get(record.parent) ?? ROOT));
       this.#revision = Math.max(this.#revision, record.revision);
     }
+
     for (const { scopes } of stored.flatMap(({ marks }) => marks ?? []).sort((a, b) => a.at - b.at)) {
       for (const [scope, mark] of Object.entries(scopes)) {
         if (mark === null) this.marks.delete(scope);
@@ -154,19 +165,21 @@ export class Records {
     return this.#records(this.#byStem.get(stem));
   }
 
-  /** The present marks of these scopes, as a record carries them. */
+  /** Returns the current marks of these scopes, in the format of a record's `marks` field. */
   marksOf(scopes: string[]): StepRecord["marks"] {
     const entries = scopes.map((scope) => [scope, this.marks.get(scope) ?? null] as const);
     return { at: this.#revision + 1, scopes: Object.fromEntries(entries) };
   }
 
-  /** Changes a record, or adds it inside one that exists. It is sent with the next commit. */
+  /** Updates a record, or adds it inside an existing parent record. The change is sent with the next commit. */
   put(key: string, changes: Changes, parentKey = ROOT): StepRecord {
     const earlier = this.#byKey.get(key);
     const number = key === ROOT ? 0 : this.#lastNumber + 1;
     const parent = parentKey === ROOT ? undefined : this.#byKey.get(parentKey)?.number;
     const identity = earlier ?? { number, key, parent };
-    const record = { ...identity, ...changes, revision: (this.#revision += 1) } as StepRecord;
+
+    this.#revision += 1;
+    const record = { ...identity, ...changes, revision: this.#revision } as StepRecord;
     this.#add(record, parentKey);
     this.#pending.set(key, record);
     return record;

@@ -1,7 +1,8 @@
-// Writes a child's output into its parent's stream, exactly once, for a call with `stream: true`.
+// Copies a child task's output into its parent's stream exactly once, for a call with `stream: true`.
 //
-// At the child's `step` parts the call commits its waiting record with `relayed`, so both streams are final up to the same
-// point. A replay reads the child's stream again, and sends only what follows that point.
+// A `step` part makes a stream's earlier output final. At each of the child's `step` parts, the call stores the child's
+// position in its record as `relayed`, so both streams are final up to the same point. A replay reads the child's
+// stream again, and copies only what follows that point.
 
 import { pathOf } from "../client/api.js";
 import { Unavailable } from "../client/errors.js";
@@ -12,7 +13,9 @@ import { ChildStream } from "./relayed.js";
 import { append } from "./outbox.js";
 import type { Scope } from "./scope.js";
 
-/** After so much silence the call asks whether its child is running, and then again at the longer interval. */
+/**
+ * After this much silence, the call checks whether its child is still running. Later checks use the longer interval.
+ */
 const FIRST_SILENCE_MS = 1_000;
 const SILENCE_MS = 5_000;
 
@@ -27,7 +30,7 @@ export class Relay {
   #isChildRunning = true;
   #heardAt = 0;
   #askedAt = -Infinity;
-  /** The last of the child's `step` parts that was dealt with. */
+  /** The seq of the child's last `step` part that has been handled. */
   #stepSeq: number;
 
   constructor(attempt: Attempt, scope: Scope, child: string) {
@@ -40,7 +43,9 @@ export class Relay {
     this.#silence = setInterval(() => this.#inBackground(this.#onSilence()), FIRST_SILENCE_MS);
   }
 
-  /** Relays until the child has ended. Beside parallel branches it writes nothing, and waits as any call does. */
+  /**
+   * Copies output until the child has ended. While parallel branches are open, it only waits, like an ordinary call.
+   */
   async follow(): Promise<void> {
     const attempt = this.#attempt;
     const hasEnded = (): unknown => attempt.outcomes.child(this.#child);
@@ -78,26 +83,33 @@ export class Relay {
     const { restartSeq, stepSeq } = this.#stream;
     if (restartSeq !== undefined) return this.#takeBack(restartSeq);
     if (stepSeq <= this.#stepSeq) return this.#write();
+
     this.#stepSeq = stepSeq;
     this.#write(stepSeq);
     if (this.#scope.unfinished.length === 0) return;
+
     this.#scope.state.relayed = stepSeq;
     this.#scope.state.relayed_text = this.#stream.takenText;
     await this.#attempt.begin(this.#scope, {});
   }
 
   #write(lastSeq?: number): void {
-    const [attempt, scope] = [this.#attempt, this.#scope];
+    const attempt = this.#attempt;
+    const scope = this.#scope;
     attempt.throwIfEnded(scope);
-    // The stream has these already, but the call's record needs them for a retry.
+    // The parent's stream already has these parts, but the call's record needs them for a retry.
     for (const part of this.#stream.take(scope.state.relayed ?? 0)) append(scope.final, part);
     for (const part of this.#stream.take(lastSeq)) attempt.replay.write(scope, part);
     attempt.sendOutbox();
   }
 
-  /** Only a new attempt takes output back. Other branches are not awaited, since their commits would make it final. */
+  /**
+   * Retracts copied output by parking the task, because only a new attempt can retract output. It does not wait for
+   * other branches, because their commits would make that output final.
+   */
   #takeBack(restartSeq: number): void {
-    const [attempt, scope] = [this.#attempt, this.#scope];
+    const attempt = this.#attempt;
+    const scope = this.#scope;
     attempt.throwIfEnded(scope);
     scope.state.restart = restartSeq;
     attempt.replay.record(scope, { status: "waiting" });
@@ -115,18 +127,23 @@ export class Relay {
     const { api, outcomes, changed } = this.#attempt;
     const path = `${pathOf("tasks", this.#child)}/stream?parts=true`;
     for await (const data of api.events<StreamEvent>(path, "0", this.#closing.signal)) {
-      if (data.event === "stream.joined" && data.truncated)
+      if (data.event === "stream.joined" && data.truncated) {
         this.#stream.finishFrom(await api.turn(this.#child), this.#scope.state);
-      else this.#stream.add(data);
+      } else {
+        this.#stream.add(data);
+      }
+
       if (data.event === "stream.chunk") {
         this.#heardAt = performance.now();
         this.#silence.refresh();
         this.#noteRunning(true);
       }
+
       this.#attempt.wake(this.#scope);
       if (this.#stream.hasEnded) break;
     }
-    // Only the agent that created the child is told of its end.
+
+    // The server notifies only the agent that created the child, so the outcome may have to be fetched.
     if (!outcomes.child(this.#child)) outcomes.refreshSoon();
     changed.notify();
   }
@@ -134,16 +151,20 @@ export class Relay {
   async #onSilence(): Promise<void> {
     const attempt = this.#attempt;
     if (!this.#maySend || this.#stream.hasEnded) return;
+
     // The branches beside this one may have ended meanwhile.
     this.#startReading();
     attempt.wake(this.#scope);
+
     const now = performance.now();
     if (this.#askedAt > this.#heardAt && now < this.#askedAt + SILENCE_MS) return;
     this.#askedAt = now;
     const { status, waiting_for = [] } = await attempt.api.request<TaskView>("GET", pathOf("tasks", this.#child));
     if (this.#heardAt > now || this.#closing.signal.aborted) return;
     this.#noteRunning((status !== "pending" && waiting_for.length === 0) || !this.#stream.isCurrent);
-    // A branch that cannot commit before this call does would keep the slot that the child needs.
+
+    // Another branch may be unable to commit before this call does, and would then occupy the slot that the child
+    // needs.
     const isStuck = attempt.children.areBlocked && this.#scope.unfinished.length > 0 && !attempt.replay.isWaiting;
     if (isStuck && !attempt.hasEnded) attempt.parkFor(SILENCE_MS);
   }

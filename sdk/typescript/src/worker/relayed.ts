@@ -1,4 +1,5 @@
-// What a call has read of its child's stream and not yet written to its own. It does no I/O.
+// Buffers the parts that a call with `stream: true` has read from its child's stream, until they are copied to the
+// parent's stream. A seq is the sequence number of a chunk in the child's stream. It does no I/O.
 
 import type { StreamEvent } from "../client/task-handle.js";
 import { isFields, type Part, textOf, type Turn } from "../client/values.js";
@@ -11,17 +12,21 @@ const RELAYED_TYPES = new Set(["text", "reasoning", "tool_call", "tool_result", 
 /** Returns a child's part as its parent writes it, or `undefined` if it concerns only the child. */
 function relayedPart(child: string, part: Part): Part | undefined {
   if (!RELAYED_TYPES.has(part.type)) return undefined;
-  if (part.type === "text" && part.parent === undefined)
+  if (part.type === "text" && part.parent === undefined) {
     return part.text ? { type: "text", text: part.text } : undefined;
+  }
   const ids = (["id", "call", "parent"] as const).filter((field) => part[field] !== undefined);
   return { ...part, parent: child, ...Object.fromEntries(ids.map((field) => [field, `${child}:${part[field]}`])) };
 }
 
 export class ChildStream {
   hasEnded = false;
-  /** The child's last `step` part, up to which its output is final. */
+  /** The seq of the child's last `step` part, up to which its output is final. */
   stepSeq = 0;
-  /** Set if the child has taken back parts that were written. A replay must read this far before it writes. */
+  /**
+   * Set if the child has retracted parts that were already copied. A replay must read this far before it copies
+   * anything.
+   */
   restartSeq: number | undefined;
   readonly #child: string;
   #parts: { seq: number; part: Part }[] = [];
@@ -31,7 +36,10 @@ export class ChildStream {
   readonly #takenText = new TextDigest();
   #storedSeq: number;
 
-  /** It is not current before `storedSeq`, because a restart up to there may take parts back. */
+  /**
+   * The buffer counts as current only after it has read up to `storedSeq`, because a restart before that may retract
+   * parts.
+   */
   constructor(child: string, storedSeq: number) {
     this.#child = child;
     this.#storedSeq = storedSeq;
@@ -61,8 +69,9 @@ export class ChildStream {
         break;
       case "stream.error":
       case "stream.done":
-        if ("error" in data && isFields(data.error) && data.error.type === "chunks_lost")
+        if ("error" in data && isFields(data.error) && data.error.type === "chunks_lost") {
           throw this.#incomplete("has lost chunks");
+        }
         this.hasEnded = true;
     }
   }
@@ -86,11 +95,15 @@ export class ChildStream {
   finishFrom({ status, parts }: Turn, { relayed = 0, relayed_text = [0, digest("")] }: State): void {
     const text = textOf(parts);
     let [left] = relayed_text;
+
     // If the server has not kept the parts, the history has only the output, with the seq 0.
     const hasAnswer = status === "completed" && (text || parts.some(({ seq }) => seq));
-    if (!hasAnswer || this.#takenSeq > 0 || digest(text.slice(0, left)) !== relayed_text[1])
+    if (!hasAnswer || this.#takenSeq > 0 || digest(text.slice(0, left)) !== relayed_text[1]) {
       throw this.#incomplete("has expired");
-    const [final, rest]: [Part[], Part[]] = [[], []];
+    }
+
+    const final: Part[] = [];
+    const rest: Part[] = [];
     for (const { seq = 0, ...part } of parts) {
       const own = textOf([part]);
       if (own) {
@@ -99,11 +112,14 @@ export class ChildStream {
         left = Math.max(0, left - own.length);
         continue;
       }
+
       const isFinal = seq > 0 && seq <= relayed;
       if (isFinal) final.push(part);
+
       // A task's part may have changed its status since, and replaces the earlier one.
       if (!isFinal || part.type === "task") rest.push(part);
     }
+
     this.#parts = [final, rest].flatMap((group, place) =>
       group.flatMap((part) => relayedPart(this.#child, part) ?? []).map((part) => ({ seq: relayed + place, part })),
     );

@@ -7,10 +7,13 @@
 //   attempt 1   sends "Hi. ", "A", then a `step` part with the record of /step:a#1, then "Done".
 //   attempt 2   drops "Hi. ", gets the result of /step:a#1 without running it, sends "Done", and runs /step:b#1.
 //
-// The handler and its operations are a tree of *scopes*, and each operation's *key* names its record. A `step` part makes
-// all output before it final, and a new attempt's first chunk takes back the rest: here the first "Done". A scope's *mark*
-// is the operation at which its final output ends: here /step:a#1. Until a replay has entered that, it drops what the scope
-// writes. Parallel steps hold their output until they end, and end in the same *order* in every attempt.
+// The handler and its operations form a tree of scopes, and each operation has a key that names its record. A `step`
+// part makes all earlier output final. The first chunk of a new attempt retracts the output that is not final, which
+// here is the first "Done".
+//
+// A scope's mark is the operation at which its final output ends, here /step:a#1. A replay drops what the scope writes
+// until it has reached that operation. Parallel steps hold back their output until they end, and their records store an
+// `order`, so that they end in the same order in every attempt.
 
 import { type Checkpoint, importEntries } from "./checkpoint.js";
 import { type Contender, join } from "./contenders.js";
@@ -22,7 +25,7 @@ import { append, Outbox, type Output } from "./outbox.js";
 import { type Changes, isFinished, isOpen, Records, ROOT, STARTED, type StepRecord } from "./records.js";
 import { type Operation, Scope, type Wait } from "./scope.js";
 
-/** A step's output is left out of a record that would be too large for a request with it. */
+/** A record omits the step's output if the output would make it too large for a request. */
 const RECORD_CHARS_MAX = 2.5 * 1024 * 1024;
 const OUTPUT_CHARS_ALWAYS_KEPT = 128 * 1024;
 
@@ -37,22 +40,23 @@ export class Replay {
   readonly records: Records;
   readonly failures: Failures;
   readonly root = new Scope(undefined, { name: ROOT });
-  /** The open operations that neither wait nor contain others, and those that wait. */
+  /** The open operations that are neither waiting nor running other operations. */
   readonly working = new Set<Scope>();
   readonly #waiting = new Set<Scope>();
-  /** A scope for each listener that waits for a steering message. */
+  /** The scope of each `task.messages` loop that is waiting for a message. */
   readonly listening: Scope[] = [];
   /** The open operations in races. */
   readonly contending = new Map<Contender, Scope>();
-  /** The open operations that have their order, sorted by it. */
+  /** The open operations that are about to end, sorted by their `order`. */
   readonly #ending: Scope[] = [];
   readonly #reached = new Set<string>();
-  /** From a checkpoint. They are sent before the first new record. */
+  /** The records that were converted from an older library's checkpoint. They are sent before the first new record. */
   readonly #imported: StepRecord[];
   /** The scope whose output follows the stream's last `step` part. */
   #writer = this.root;
-  /** Since that part: whether a step has failed, and the records whose output was sent. */
+  /** Whether a step has failed since the last `step` part. */
   #hasFailed = false;
+  /** The keys of the records whose output has been sent since the last `step` part. */
   readonly #unfinishedRecords = new Set<string>();
 
   constructor(
@@ -68,7 +72,7 @@ export class Replay {
 
   // Operations
 
-  /** A step gets its key from `recognise`, and any other operation at once. */
+  /** Opens a scope for a new operation. A step without an id gets its key later, from `matchRecord`. */
   enter(parent: Scope, operation: Operation, isAnchored = true): Scope {
     const scope = new Scope(parent, operation);
     const namesakes = this.#namesakes(parent, operation);
@@ -82,38 +86,48 @@ export class Replay {
     return scope;
   }
 
-  /** Gives a scope its key. Returns false if that depends on whether its namesakes begin meanwhile. */
+  /** Gives a scope its record key. Returns false if the key depends on whether more steps of the same name start. */
   recognise(scope: Scope, hasWaited: boolean): boolean {
     const { among, operation, parent } = scope;
     if (!among || !parent || scope.key) return true;
+
     const { namesakes, place } = among;
     const { digest = "", recognition, isInterchangeable, variant } = operation;
-    if (operation.isEffect) scope.key = namesakes.keyOfEffect(place, digest, scope.label, hasWaited) ?? "";
-    else if (recognition === "step")
+    if (operation.isEffect) {
+      scope.key = namesakes.keyOfEffect(place, digest, scope.label, hasWaited) ?? "";
+    } else if (recognition === "step") {
       scope.key = namesakes.keyOfStep(place, digest, scope.label, hasWaited, isInterchangeable) ?? "";
-    else if (recognition === "sleep") scope.key = namesakes.keyByDigestOrPlace(place, digest);
-    else if (variant !== undefined) scope.key = namesakes.keyByVariant(place, variant);
-    else scope.key = namesakes.keyByPlace(place);
+    } else if (recognition === "sleep") {
+      scope.key = namesakes.keyByDigestOrPlace(place, digest);
+    } else if (variant !== undefined) {
+      scope.key = namesakes.keyByVariant(place, variant);
+    } else {
+      scope.key = namesakes.keyByPlace(place);
+    }
+
     if (!scope.key) return false;
+
     const { marks } = this.records;
     parent.isReplaying &&= marks.get(parent.key) !== scope.key;
     scope.isReplaying = marks.has(scope.key);
     this.failures.noteBeginning(scope);
+
     const record = this.reach(scope.key);
     if (record) this.#restore(scope, record);
     if (!parent.open.has(scope)) return true;
+
     scope.contender = join(parent.contender, operation.kind ?? "call", scope.key, this.records, this.now());
     if (scope.contender) this.contending.set(scope.contender, scope);
     return true;
   }
 
-  /** A key for what is no single operation, such as a loop over messages. */
+  /** Returns a key for something that is not a single operation, such as a loop over messages. */
   nextKey(parent: Scope, name: string): string {
     const namesakes = this.#namesakes(parent, { name });
     return namesakes.keyByPlace(namesakes.begin(true));
   }
 
-  /** Notes that the replay has not passed a record over. */
+  /** Marks a record as reached by this replay, and returns it. */
   reach(key: string): StepRecord | undefined {
     this.#reached.add(key);
     return this.records.get(key);
@@ -123,7 +137,7 @@ export class Replay {
     return this.#reached.has(key);
   }
 
-  /** Work that a step has begun may outlive the step. */
+  /** Returns the innermost scope that is still open, because work that a step has started may outlive the step. */
   nearestOpen(scope: Scope | undefined): Scope {
     return scope?.path.findLast((outer) => outer.parent?.open.has(outer)) ?? this.root;
   }
@@ -131,8 +145,13 @@ export class Replay {
   setWait(scope: Scope, wait: Wait | undefined): void {
     if (!scope.parent?.open.has(scope)) return;
     scope.wait = wait;
-    (wait ? this.working : this.#waiting).delete(scope);
-    (wait ? this.#waiting : this.working).add(scope);
+    if (wait) {
+      this.working.delete(scope);
+      this.#waiting.add(scope);
+    } else {
+      this.#waiting.delete(scope);
+      this.working.add(scope);
+    }
   }
 
   /** Whether the handler has operations, and all of them wait. */
@@ -162,26 +181,31 @@ export class Replay {
   leave(scope: Scope): void {
     const { parent } = scope;
     if (!parent?.open.delete(scope)) return;
+
     parent.lastOrder = scope.order ?? parent.lastOrder;
     this.setOrder(scope, undefined);
     this.working.delete(scope);
     this.#waiting.delete(scope);
     scope.among?.namesakes.end();
+
     if (scope.contender) this.contending.delete(scope.contender);
     scope.contender?.leave(this.now());
-    if (scope.storedEnd !== undefined)
+    if (scope.storedEnd !== undefined) {
       for (const contender of this.contending.keys()) contender.noteOutsideEnd(scope.storedEnd, this.now());
+    }
+
     if (parent.parent?.open.has(parent)) {
       if (parent.open.size === 0 && !parent.wait) this.working.add(parent);
       for (const output of scope.final) append(parent.final, output);
       for (const output of scope.unfinished) append(parent.unfinished, output);
     }
-    [scope.final, scope.unfinished, scope.held] = [[], [], []];
+
+    scope.clearOutput();
     this.failures.noteEnd(scope);
     this.#writer = this.nearestOpen(this.#writer);
   }
 
-  /** Ends an operation with all that it contains, and returns those. Their records stay as they are. */
+  /** Ends an operation and all operations inside it, and returns their scopes. Their records are not changed. */
   abort(scope: Scope): Scope[] {
     const inner = [...scope.open].flatMap((open) => this.abort(open));
     scope.isAborted = true;
@@ -195,15 +219,17 @@ export class Replay {
     return [...scope.open].flatMap((open) => this.abort(open));
   }
 
-  /** Prepares a failed step for its next try. Returns whether the stream has output of the failed one. */
+  /** Prepares a failed step for its next try. Returns whether the stream has output of the failed try. */
   restart(scope: Scope, error: unknown): boolean {
     const hasUnfinished = scope.unfinished.length > 0;
     this.failures.prepareRetry(error, scope);
     this.#hasFailed ||= hasUnfinished;
     this.#stopWriting(scope);
     scope.namesakes.clear();
-    [scope.final, scope.unfinished, scope.held] = [[], [], []];
-    [scope.isReplaying, scope.hasDropped, scope.lastOrder] = [this.records.marks.has(scope.key), false, 0];
+    scope.clearOutput();
+    scope.isReplaying = this.records.marks.has(scope.key);
+    scope.hasDropped = false;
+    scope.lastOrder = 0;
     return hasUnfinished;
   }
 
@@ -234,22 +260,32 @@ export class Replay {
     }
   }
 
-  /** Gives a scope the output of its finished record. Returns whether the stream lacks it, so that it is to be committed. */
+  /**
+   * Restores a scope's output from its finished record. Returns true if that output is missing from the stream and has
+   * to be committed.
+   */
   restoreOutput(scope: Scope, { output = [], marks, status, attempt, state, key }: StepRecord): boolean {
-    const final = marks ? output.length : attempt === 0 ? 0 : (state?.final ?? 0);
+    let final = state?.final ?? 0;
+    if (marks) final = output.length;
+    else if (attempt === 0) final = 0;
+
     scope.final = output.slice(0, final);
     if (final === output.length) return false;
     if (status === "completed") {
       scope.held = [...output];
       return true;
     }
+
     scope.isReplaying = false;
     for (const item of output.slice(final)) this.write(scope, item);
     this.#unfinishedRecords.add(key);
     return false;
   }
 
-  /** Taking a message ends no step, since a listener takes messages in the middle of other output. */
+  /**
+   * Records that the handler has received a steering message. No `step` part is sent, because a message can arrive in
+   * the middle of other output.
+   */
   takeMessage(scope: Scope, key: string, id: string, text: string, at?: number): void {
     const output = [{ type: "message" as const, id, text }];
     const own = {
@@ -260,10 +296,11 @@ export class Replay {
       result: text,
       state: { message: id, ...(at !== undefined && { at }) },
     } as const;
+
     this.showMessage(this.put(scope, key, { ...own, ended_ms: this.now() }));
   }
 
-  /** Sends a message's part, unless the stream has it for good. */
+  /** Sends a message's part, unless the stream already has it. */
   showMessage({ key, marks, output = [] }: StepRecord): void {
     if (marks || this.#unfinishedRecords.has(key)) return;
     for (const part of output) this.outbox.add(part);
@@ -277,6 +314,7 @@ export class Replay {
     const { operation, among, parent = this.root } = scope;
     const { kind = "step", digest, recognition, variant } = operation;
     const known = recognition === "step" && digest ? among?.namesakes.state(digest) : undefined;
+
     const own = {
       kind,
       name: scope.label,
@@ -285,22 +323,26 @@ export class Replay {
       started_ms: scope.startedMs,
       began: scope.began,
     };
+
     const cleared = { ended_ms: undefined, order: undefined, output: undefined, result: undefined };
     const state = { ...scope.state, ...known, ...(variant !== undefined && { variant }), ...changes.state };
     scope.isRecorded = true;
     return this.put(parent, scope.key, { ...own, ...cleared, ...changes, state });
   }
 
-  /** Changes any record directly inside a scope. The steps around it are recorded too, so that a replay recognises them. */
+  /**
+   * Updates a record directly inside a scope. The enclosing steps are recorded too, so that a replay can match them.
+   */
   put(parent: Scope, key: string, changes: Changes): StepRecord {
     if (parent.parent && !parent.isRecorded) this.record(parent, { status: "running" });
     const times = this.records.get(key) ? {} : { tries: 1, started_ms: this.now(), began: this.records.lastOrder };
     return this.records.put(key, { ...times, attempt: this.attempt, ...changes }, parent.key);
   }
 
-  /** The fields of an operation that ends now. */
+  /** Returns the end time and the next `order`, for an operation that ends now. */
   ending(): { ended_ms: number; order: number } {
-    return { ended_ms: this.now(), order: (this.records.lastOrder += 1) };
+    this.records.lastOrder += 1;
+    return { ended_ms: this.now(), order: this.records.lastOrder };
   }
 
   /** Records an operation's end, and its output for a retry. */
@@ -310,37 +352,49 @@ export class Replay {
     for (const output of [...scope.final, ...scope.unfinished, ...scope.held]) append(all, output);
     const chars = all.length > 0 ? JSON.stringify(all).length : 0;
     const fits = chars <= OUTPUT_CHARS_ALWAYS_KEPT || chars + JSON.stringify(changes).length <= RECORD_CHARS_MAX;
+
     // A race always replays its winner, which has the output.
     const output = all.length > 0 && fits && kind !== "race" ? all : undefined;
     const state = { ...changes.state, ...(!fits && { output_omitted: true }) };
     if (scope.contender?.parent) state.at = scope.contender.finish(this.now());
+
     const record = this.record(scope, { ...changes, ...this.ending(), output, state });
     this.setOrder(scope, record.order);
     return record;
   }
 
-  /** If the handler deals with the error and goes on, a replay has to take the same way. */
+  /**
+   * Records an operation's failure as caught. If the handler handles the error and continues, a replay must take the
+   * same path.
+   */
   noteFailure(scope: Scope, error: unknown, changes?: Changes): void {
     if (changes) {
-      const [final, { unfinished }] = [scope.final.length, scope];
+      const final = scope.final.length;
+      const { unfinished } = scope;
       scope.hasDiscarded = scope.held.length > 0;
       scope.held = [];
       const { output } = this.finish(scope, { ...changes, status: "caught" });
-      // Not joined, so that a replay can write what is not final.
+
+      // The parts are not merged, so that a replay can tell which of them are not final and write those again.
       const parts = output && [...scope.final, ...unfinished];
       const { state, marks: earlier } = this.records.get(scope.key) ?? {};
-      // The beginning of the wait for an event has made output final, which only its marks tell a replay.
+
+      // Starting to wait for an event has made earlier output final. A replay learns that only from the record's marks.
       const kept = scope.operation.kind === "event" ? earlier : undefined;
       const marks = kept ?? (unfinished.length > 0 ? undefined : this.records.marksOf([]));
       this.records.put(scope.key, { output: parts, marks, state: { ...state, final } });
       if (unfinished.length > 0) this.#unfinishedRecords.add(scope.key);
     }
+
     this.failures.add(scope, error);
     this.#hasFailed ||= scope.operation.kind !== "call";
     this.#stopWriting(scope);
   }
 
-  /** A `step` part would also make the unfinished output of another branch final. */
+  /**
+   * Whether a scope can commit now. It cannot while another branch has unfinished output, which a `step` part would
+   * make final.
+   */
   mayCommit(scope: Scope): boolean {
     return scope.path.includes(this.#writer);
   }
@@ -350,18 +404,25 @@ export class Replay {
     const isSilent = scope.final.length + scope.unfinished.length + scope.held.length === 0;
     const isStep =
       scope.operation.kind === "step" || scope.operation.kind === "branch" || scope.operation.kind === "race";
-    // The try may be about to fail, and the next must be able to take the failed step's output back.
+
+    // The current try may be about to fail. The next try must be able to retract the failed step's output, so no `step`
+    // part is sent.
     if (this.#hasFailed && isSilent && isStep) return this.save();
+
     for (const outer of scope.path) {
       for (const output of outer.held) this.outbox.add(output);
       for (const output of [...outer.unfinished, ...outer.held]) append(outer.final, output);
-      [outer.unfinished, outer.held] = [[], []];
-      if (outer.parent && !outer.parent.isReplaying && !outer.parent.hasDiscarded)
+      outer.unfinished = [];
+      outer.held = [];
+      if (outer.parent && !outer.parent.isReplaying && !outer.parent.hasDiscarded) {
         this.records.marks.set(outer.parent.key, outer.key);
+      }
     }
+
     const around = scope.path.slice(0, -1).map(({ key }) => key);
     for (const key of this.#unfinishedRecords) this.records.put(key, { marks: this.records.marksOf([]) });
     for (const key of keys) this.records.put(key, { marks: this.records.marksOf(around) });
+
     this.#unfinishedRecords.clear();
     this.#hasFailed = false;
     this.#writer = this.root;
@@ -373,7 +434,7 @@ export class Replay {
     return this.#send(false, charged);
   }
 
-  /** Withdraws all that is open inside a record. The server then ends those questions and children. */
+  /** Marks all open records inside a record as withdrawn. The server then cancels their questions and child tasks. */
   withdrawInside(key: string): void {
     for (const record of this.records.inside(key).filter(isOpen)) {
       this.records.put(record.key, { status: "withdrawn", ended_ms: this.now() });
@@ -391,19 +452,26 @@ export class Replay {
       !record.key.startsWith(STARTED) &&
       record.kind !== "message" &&
       (isFinished(record) || record.status === "waiting");
+
     return this.records
       .inside(scope.key)
       .filter(isLeft)
       .map(({ key }) => this.records.put(key, { left_behind: true }));
   }
 
-  /** A scope that ends before its mark has dropped output which the stream does not have. */
+  /**
+   * Throws if a scope ends before it has reached its mark, because it has then dropped output that the stream does not
+   * have.
+   */
   checkOutput(scope: Scope): void {
     this.#checkEffects(scope);
     if (scope.hasDropped) this.#checkMark(scope);
   }
 
-  /** A handler that waits for something new before its mark would do so in every replay. */
+  /**
+   * Throws if the handler waits for something new before it has reached its mark. Every replay would stop at the same
+   * point.
+   */
   checkWaits(): void {
     for (const outer of new Set([...this.#waiting].flatMap(({ path }) => path))) this.#checkEffects(outer);
     for (const { wait, isRestored, path } of this.#waiting) {
@@ -439,12 +507,14 @@ export class Replay {
   #restore(scope: Scope, record: StepRecord): void {
     const { status, state = {}, tries = 0 } = record;
     const goesOn = isFinished(record) || status === "waiting" || (status === "failed" && record.kind === "call");
+
     scope.isRestored = true;
     scope.isRecorded = goesOn;
     scope.tries = goesOn ? tries : tries + 1;
     if (status !== "pending") scope.began = record.began ?? 0;
     if (goesOn) scope.startedMs = record.started_ms ?? 0;
     if (goesOn) this.setOrder(scope, record.order);
+
     const formerIds = [...(state.former_ids ?? []), ...(!goesOn && record.question ? [record.question] : [])];
     if (formerIds.length > 0) scope.state.former_ids = formerIds;
     if (state.idempotency_key) scope.state.idempotency_key = state.idempotency_key;
@@ -456,7 +526,8 @@ export class Replay {
   }
 
   #placeOf(order: number): number {
-    let [low, high] = [0, this.#ending.length];
+    let low = 0;
+    let high = this.#ending.length;
     while (low < high) {
       const middle = (low + high) >> 1;
       if (Number(this.#ending[middle]?.order) < order) low = middle + 1;

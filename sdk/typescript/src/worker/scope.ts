@@ -1,11 +1,11 @@
-// The handler, or one of its operations, while it runs.
+// A scope is the in-memory state of the handler, or of one of its operations, while it runs. Scopes form a tree.
 
 import type { Contender } from "./contenders.js";
 import type { Namesakes } from "./namesakes.js";
 import type { Output } from "./outbox.js";
 import type { Kind, State } from "./records.js";
 
-/** What an operation waits for. One with no field waits for its child to be created. */
+/** Describes what an operation waits for. If no field is set, the operation waits for its child task to be created. */
 export interface Wait {
   question?: string;
   /** The name of an event. */
@@ -17,27 +17,27 @@ export interface Wait {
   isHandover?: boolean;
   /** Whether a call is relaying the output of a running child, so that its task should not be parked. */
   keepsSlot?: () => boolean;
-  /** The stream has output of a failed try, which only a new attempt can take back. */
+  /** The stream has output of a failed try, which only a new attempt can retract. */
   needsNewAttempt?: boolean;
 }
 
 export interface Operation {
-  /** The last part of its key, without the number. */
+  /** The last segment of the operation's key, without the number. */
   name: string;
   /** What `name` was in an earlier version of the handler. */
   formerName?: string | undefined;
-  /** Without a kind it has no record of its own. */
+  /** An operation without a kind has no record of its own. */
   kind?: Kind;
-  /** Its name for people. */
+  /** The name that people see. */
   label?: string;
   digest?: string;
-  /** By default, operations of one name are only numbered. */
+  /** How the operation is matched to a record. By default, operations of the same name match by position. */
   recognition?: "step" | "sleep";
-  /** Its digest tells all about it, so namesakes with the same one may take each other's records. */
+  /** True if the digest fully identifies the operation, so that operations with equal digests may swap records. */
   isInterchangeable?: boolean;
-  /** It is a step that pays or sends. */
+  /** True for a step that pays or sends something. */
   isEffect?: boolean | undefined;
-  /** Tells apart the children for one agent's id whose keys leave out their capability and agreement. */
+  /** Distinguishes calls to the same agent id, whose keys omit the capability and the agreement. */
   variant?: string | undefined;
 }
 
@@ -45,49 +45,56 @@ export interface Operation {
 export interface Reports {
   generation: number;
   hasAcquired: boolean;
-  /** The scope's `lastOrder` at the newest, and how often each was made there. */
+  /** The scope's `lastOrder` at the newest report. `counts` has how often each report was made since then. */
   lastOrder?: number;
   counts: Map<string, number>;
 }
 
 export class Scope {
-  /** Empty while a step is not recognised yet. */
+  /** The key of the operation's record. It is empty until a step has been matched to a record. */
   key = "";
-  /** From the handler down to this scope. */
+  /** The scopes from the handler down to this one. */
   readonly path: Scope[];
-  /** The operations directly inside it that are open. */
+  /** The open operations directly inside this scope. */
   readonly open = new Set<Scope>();
-  /** Those that have begun directly inside it, by their name. */
+  /** A record matcher for each name of an operation that has started directly inside this scope. */
   readonly namesakes = new Map<string, Namesakes>();
-  /** Its place among its own namesakes. */
+  /** The matcher for this operation's name, and the operation's position among those with that name. */
   among: { namesakes: Namesakes; place: number } | undefined;
 
+  // While `isReplaying` is true, the stream already has what the scope writes, so its output is dropped.
   isReplaying = false;
   hasDropped = false;
-  /** It has failed with held output. So its mark stays, even if an operation inside it goes on and commits. */
+  /**
+   * True if the scope failed with unsent output. Its replay position then stays fixed, even if an inner operation
+   * commits later.
+   */
   hasDiscarded = false;
-  /** Its output: what a `step` part has made final, what was sent since, and what waits for the scope's end. */
+  /** The output that a `step` part has made final. */
   final: Output[] = [];
+  /** The output that has been sent since the last `step` part. A new attempt retracts it. */
   unfinished: Output[] = [];
+  /** The output that is buffered until the scope ends, because parallel branches are running. */
   held: Output[] = [];
 
   wait: Wait | undefined;
-  /** Set if it is a race, or inside one. */
+  /** Set if the operation is a race or is inside a race. */
   contender: Contender | undefined;
-  /** For a wait outside races that a replay has resumed: the stored time of its end. */
+  /** For a wait outside races that a replay has resumed, the time at which the server stored its outcome. */
   storedEnd: number | undefined;
-  /** Its place among the operations that have ended, once it has one. */
+  /** The operation's position in the order in which operations have ended. */
   order: number | undefined;
-  /** The order of the operation that last ended directly inside it. */
+  /** The `order` of the last operation that ended directly inside this scope. */
   lastOrder = 0;
-  /** Whether an earlier attempt had recorded it, and whether this one has. */
+  /** Whether an earlier attempt has recorded the operation. */
   isRestored = false;
+  /** Whether the operation's current try has a record. */
   isRecorded = false;
   /** Whether the current try has called its function. */
   isExecuting = false;
-  /** Its race or timeout is over, and nothing that it does counts. */
+  /** True if the operation has lost its race or timed out. Anything that it still does is ignored. */
   isAborted = false;
-  /** Grows when a try of a step is abandoned, whose function may still be running. */
+  /** Increases when a try of the step is abandoned, so that calls from that try's function can be recognised. */
   generation = 0;
 
   reports: Reports | undefined;
@@ -107,5 +114,11 @@ export class Scope {
 
   get label(): string {
     return this.operation.label ?? "";
+  }
+
+  clearOutput(): void {
+    this.final = [];
+    this.unfinished = [];
+    this.held = [];
   }
 }

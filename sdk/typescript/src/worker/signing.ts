@@ -1,4 +1,4 @@
-// An agent's Ed25519 key, and the check that the server has its public half.
+// Loads the Ed25519 key with which an agent signs offers, and makes sure that the server has the matching public key.
 
 import { createPrivateKey, createPublicKey, type KeyObject, sign } from "node:crypto";
 import { type Api, pathOf } from "../client/api.js";
@@ -19,10 +19,12 @@ export class SigningKey {
   constructor(given: string) {
     const seed = given.trim();
     const isHex = /^[0-9a-f]{64}$/i.test(seed);
-    if (!isHex && !/^[\w+/-]{43}=?$/.test(seed))
+    if (!isHex && !/^[\w+/-]{43}=?$/.test(seed)) {
       throw unusable(
         "The signing key (MUSTER_SIGNING_KEY) must be an Ed25519 seed of 32 bytes, encoded as base64 or hex.",
       );
+    }
+
     const key = Buffer.concat([PKCS8_PREFIX, Buffer.from(seed, isHex ? "hex" : "base64")]);
     this.#key = createPrivateKey({ key, format: "der", type: "pkcs8" });
     const spki = createPublicKey(this.#key).export({ format: "der", type: "spki" });
@@ -60,17 +62,21 @@ export class Signer {
 
   async #register(): Promise<Identity> {
     const seed = this.#seed || setting(["MUSTER_SIGNING_KEY"]);
-    if (!seed)
+    if (!seed) {
       throw unusable("Negotiating needs a signing key. Set MUSTER_SIGNING_KEY, or run `muster init` to create a key.");
+    }
+
     const key = new SigningKey(seed);
     const { id, public_key } = await this.#api.request<{ id: string; public_key?: string }>("GET", "/api/v1/agents/me");
-    if (!public_key)
+    if (!public_key) {
       await this.#api.request("PUT", `${pathOf("agents", id)}/public_key`, { public_key: key.publicKey });
-    else if (public_key !== key.publicKey)
+    } else if (public_key !== key.publicKey) {
       throw unusable(
         "The signing key does not match this agent's public key. Set MUSTER_SIGNING_KEY to the matching key, or " +
           `ask the operator to replace the public key with PUT ${pathOf("agents", id)}/public_key.`,
       );
+    }
+
     return { agent: id, key };
   }
 }

@@ -1,7 +1,9 @@
-// Creates the children of `task.start`, and continues them in a retry, although the code that started them does not run.
+// Creates the background children of `task.start`. When the parent is retried, it also continues them, although the
+// step that started them does not run again.
 //
-// Each has two records. Its step holds the request, and a retry keeps or drops that with the steps around it. A waiting call
-// directly in the handler names the child. A retry reopens that one, and through it the server finds the child to continue.
+// Each child has two records. The step's record holds the request, and a retry keeps or drops it like any other step. A
+// waiting call record at the top level of the handler names the child. A retry reopens that call, and the server uses
+// it to find the child to continue.
 
 import { pathOf } from "../client/api.js";
 import type { Attempt } from "./attempt.js";
@@ -12,7 +14,7 @@ import { pauseForBudget } from "./meters.js";
 import { isFinished, type Records, STARTED, type StepRecord, stemOf } from "./records.js";
 import type { Scope } from "./scope.js";
 
-/** Ends the id of a step that has started a child. */
+/** The suffix of the id of a step that has started a child. */
 export const ID_SUFFIX = ":$start";
 
 export interface ChildRequest {
@@ -21,7 +23,7 @@ export interface ChildRequest {
   provider_agent_id?: string;
 }
 
-/** The result of such a step. */
+/** The result of a step that has started a child. */
 export interface Started {
   child: string;
   request: ChildRequest;
@@ -29,7 +31,7 @@ export interface Started {
 
 const callKey = ({ key }: ChildRequest): string => `${STARTED}${key}#1`;
 
-/** The child that this task has for a request. */
+/** Returns the id of the child that this task has already created for a request. */
 export function recordedChild({ replay }: Attempt, request: ChildRequest): string | undefined {
   const record = replay.records.get(callKey(request));
   return record?.status === "waiting" ? record.child : undefined;
@@ -55,12 +57,15 @@ export async function ensureChild(attempt: Attempt, request: ChildRequest): Prom
   const key = callKey(request);
   const child = await createChild(attempt, request, replay.records.get(key)?.number);
   const name = `started ${request.capability ?? request.provider_agent_id}`;
-  // A retry's `from` drops what began after its step, so this call begins before all.
+  // A retry with `from` drops the records that began after the given step, so this call is dated before all steps.
   replay.put(replay.root, key, { kind: "call", name, status: "waiting", child, tries: 1, began: 0 });
   return child;
 }
 
-/** For a step that does not run again. The winner of a race stands for the other branches too. */
+/**
+ * Returns the requests whose children must be continued because their step does not run again. For the winner of a
+ * race, this includes the other branches.
+ */
 export function requestsToContinue(attempt: Attempt, scope: Scope): ChildRequest[] {
   const { records } = attempt.replay;
   const outer = records.get(scope.parent && scope.operation.kind === "branch" ? scope.parent.key : scope.key);
@@ -68,7 +73,10 @@ export function requestsToContinue(attempt: Attempt, scope: Scope): ChildRequest
   return requestsIn(records, outer).filter((request) => !recordedChild(attempt, request));
 }
 
-/** A refusal fails the task, since the handler would take it for the error of a step that has succeeded. */
+/**
+ * Continues the children. An error fails the task, because the handler would mistake it for the error of a step that
+ * succeeded.
+ */
 export async function continueChildren(attempt: Attempt, requests: ChildRequest[]): Promise<void> {
   for (const request of requests) {
     try {
@@ -84,10 +92,11 @@ export async function continueChildren(attempt: Attempt, requests: ChildRequest[
 }
 
 function requestsIn(records: Records, outer: StepRecord): ChildRequest[] {
-  if (outer.status === "completed" && stemOf(outer.key).endsWith(ID_SUFFIX))
+  if (outer.status === "completed" && stemOf(outer.key).endsWith(ID_SUFFIX)) {
     return [(decodeResult(outer) as Started).request];
+  }
   return records.inside(outer.key).flatMap((inner) => {
-    // What the last try of a step did not reach is no part of its result.
+    // Children that only an earlier try of the step started are not part of the step's result.
     const isOfEarlierTry = inner.kind === "step" && (inner.status === "pending" || inner.status === "failed");
     return inner.left_behind || (isOfEarlierTry && isFinished(outer)) ? [] : requestsIn(records, inner);
   });

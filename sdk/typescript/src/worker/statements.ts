@@ -1,4 +1,5 @@
-// Builds the texts that an agent signs. They are never taken from the server. docs/signing.md has their format.
+// Builds the texts that an agent signs in a negotiation. They are built locally, so that the server cannot make an
+// agent sign something else. docs/signing.md has their format.
 
 import { createHash } from "node:crypto";
 import { isFields } from "../client/values.js";
@@ -8,7 +9,10 @@ interface Session {
   terms: unknown;
 }
 
-/** RFC 8785. The text is built directly, because an object would put its integer keys first. */
+/**
+ * Serializes JSON as RFC 8785 specifies. The text is built directly, because an object would put its integer keys
+ * first.
+ */
 export function canonicalJson(value: unknown): string {
   if (Array.isArray(value)) return `[${value.map(canonicalJson).join()}]`;
   if (!isFields(value)) return JSON.stringify(value);

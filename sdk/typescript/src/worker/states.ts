@@ -1,4 +1,4 @@
-// What a turn keeps for later turns, and reads of earlier ones.
+// Implements `task.keep` and `task.state`, with which a turn of a conversation saves values for later turns.
 
 import { pathOf } from "../client/api.js";
 import type { Attempt } from "./attempt.js";
@@ -16,20 +16,24 @@ export async function readState<State>(attempt: Attempt, name: string): Promise<
 }
 
 export function keepState(attempt: Attempt, state: unknown, name: string): void {
-  if (attempt.scope() !== attempt.replay.root)
+  if (attempt.scope() !== attempt.replay.root) {
     throw new Fatal(
       "keep() was called inside task.step() or task.race(), where a replay could skip it: call keep() outside " +
         "steps and races",
     );
+  }
+
   attempt.states.set(
     checkedName(checkedString("a state's name", name ?? "")),
     checkedDepth("a state", checkedJson("a state", state)),
   );
 }
 
-/** Before the completion, with which they count. */
+/** Sends the saved values. Call it before completing the task, because the values take effect with the completion. */
 export async function sendStates(attempt: Attempt): Promise<void> {
-  for (const [name, state] of attempt.task.conversation_id ? attempt.states : []) {
+  if (!attempt.task.conversation_id) return;
+
+  for (const [name, state] of attempt.states) {
     const body = { attempt: attempt.claim.attempt, name, state: state ?? null };
     await attempt.endingIfLost(attempt.api.request("PUT", pathFor(attempt), body));
   }

@@ -1,4 +1,5 @@
-// Runs a function once, with its own tries if it has any, and replays its result or its error.
+// Implements `task.step`. A step runs a function, retries it if its options allow that, and records the outcome. A
+// replay gets the recorded result or error instead of running the function again.
 
 import { check, type Schema } from "../client/schema.js";
 import { randomUUID } from "node:crypto";
@@ -58,7 +59,10 @@ export interface StepOptions {
   timeoutMs?: number;
 }
 
-/** By name. A class of the application is known only where a step has thrown it before. */
+/**
+ * The prototypes for restoring recorded errors, by class name. An application's class is known only after a step in
+ * this process has thrown it.
+ */
 const errorPrototypes = new Map<unknown, object>(
   [TypeError, RangeError, SyntaxError, Fatal, NoDeal, Retry, TimedOut, ChildFailed, ...Object.values(clientErrors)].map(
     ({ name, prototype }) => [name, prototype],
@@ -69,16 +73,19 @@ export function operationOf(
   { name, id, formerly, retries = 0, backoffMs = 0, timeoutMs = 1 }: StepOptions,
   args: unknown[],
 ): Operation {
-  if (!(Number.isInteger(retries) && retries >= 0 && backoffMs >= 0 && timeoutMs > 0))
+  if (!(Number.isInteger(retries) && retries >= 0 && backoffMs >= 0 && timeoutMs > 0)) {
     throw new Fatal(
       `step "${name}": \`retries\` and \`backoffMs\` must be 0 or more, and \`timeoutMs\` must be positive`,
     );
+  }
+
   const suffix = id === undefined ? "" : `@${id}`;
   const names = {
     name: `step:${name}${suffix}`,
     formerName: formerly && `step:${formerly}${suffix}`,
     label: `${name}`,
   };
+
   return { kind: "step", ...names, digest: digestOfArguments(args), ...(id === undefined && { recognition: "step" }) };
 }
 
@@ -92,16 +99,21 @@ export async function step(
   const run = (): unknown => (attempt.wrapStep ? attempt.wrapStep(name, () => work(...args)) : work(...args));
   const settings = { ...options, isOfUser: true };
   if (!schema) return runOnce(attempt, operationOf(options, args), run, settings);
-  // Checked before it is recorded too, so that a result which does not fit fails this step, and a retry runs it again.
+
+  // The result is also checked before it is recorded, so that an invalid result fails this step and a retry runs it
+  // again.
   async function checked(): Promise<unknown> {
     const value = await run();
     await parse(name, schema as Schema, decodeResult(encodeResult(`the result of step "${name}"`, value)));
     return value;
   }
+
   return parse(name, schema, await runOnce(attempt, operationOf(options, args), checked, settings));
 }
 
-/** A step of the library. Middleware does not see it, and a draining worker still runs it. */
+/**
+ * Runs one of the library's own steps. Middleware does not see it, and a worker that is shutting down still runs it.
+ */
 export async function libraryStep(
   attempt: Attempt,
   options: StepOptions,
@@ -111,14 +123,14 @@ export async function libraryStep(
   return runOnce(attempt, operationOf(options, args), work, options);
 }
 
-/** A step of the library that only delivers finished work, and therefore begins even if a budget is spent. */
+/** Runs a library step that only delivers finished work, and therefore starts even if a budget is spent. */
 export function deliveryStep(attempt: Attempt, name: string, work: () => unknown, args: unknown[]): Promise<unknown> {
   return runOnce(attempt, operationOf({ name }, args), work, { isExemptFromBudget: true });
 }
 
 /** A step of the library that makes a request for the handler. */
 interface RequestStep extends Pick<StepOptions, "name" | "id">, Pick<Operation, "isEffect"> {
-  /** The JSON of everything that tells it from other steps of its name. */
+  /** A JSON value that distinguishes the step from other steps of the same name. */
   about?: unknown;
 }
 
@@ -127,7 +139,10 @@ export function requestOperation(step: RequestStep): Operation {
   return { ...operationOf(step, [about]), isInterchangeable: true, isEffect: step.isEffect };
 }
 
-/** It uses no meter, so no budget stops it. A refusal that another try would get again is thrown as `Fatal`. */
+/**
+ * Runs a request as a step. It causes no usage, so budgets do not stop it. A permanent error from the server is thrown
+ * as `Fatal`.
+ */
 export async function requestStep<T>(attempt: Attempt, step: RequestStep, work: () => Promise<T>): Promise<T> {
   return (await runOnce(attempt, requestOperation(step), () => work().catch(throwFatalIfPermanent), {
     isExemptFromBudget: true,
@@ -141,10 +156,10 @@ async function parse(name: string, schema: Schema, value: unknown): Promise<unkn
 }
 
 interface RunOptions extends Partial<StepOptions> {
-  /** It is called before the outcome is recorded. */
+  /** Called when the step has its outcome, before the outcome is recorded. */
   onSettled?: (scope: Scope) => void;
   isExemptFromBudget?: boolean;
-  /** Whether it runs the application's code, which may take any time. */
+  /** Whether the step runs the application's code, which may take any amount of time. */
   isOfUser?: boolean;
 }
 
@@ -156,32 +171,36 @@ export function runOnce(
 ): Promise<unknown> {
   return attempt.operation(operation, async (scope, record) => {
     if (isFinished(record)) return replayed(attempt, scope, record);
+
     const { contender } = scope;
     if (record?.status === "waiting") {
       await makeTimeAgain(attempt, record);
       await backOff(attempt, scope, record.state?.until ?? 0, false);
     }
+
     for (;;) {
-      if (attempt.checksBudget && operation.kind === "step" && !options.isExemptFromBudget)
+      if (attempt.checksBudget && operation.kind === "step" && !options.isExemptFromBudget) {
         await checkBudget(attempt, scope);
+      }
       if (options.isOfUser && mustHandOver(attempt, scope)) await awaitHandover(attempt, scope);
       if (contender?.kind === "step") await orderStep(attempt, scope, contender);
-      // After a blocked event loop the timeout's timer is late, and another worker may have the task already.
+
+      // If the event loop was blocked, the timeout's timer is late, and another worker may already have the task.
       if (performance.now() > attempt.timesOutAt) await attempt.until(scope, () => false);
       attempt.throwIfEnded(scope);
+
       scope.isExecuting = true;
       let encoded: Encoded;
       try {
-        encoded = encodeResult(
-          `the result of step "${scope.label}"`,
-          await tryOnce(attempt, scope, work, options.timeoutMs),
-        );
+        const result = await tryOnce(attempt, scope, work, options.timeoutMs);
+        encoded = encodeResult(`the result of step "${scope.label}"`, result);
         attempt.replay.checkOutput(scope);
       } catch (error) {
         attempt.throwIfEnded(scope);
         await retryOrThrow(attempt, scope, error, options);
         continue;
       }
+
       if (contender?.kind === "branch") await orderBranch(attempt, scope, contender);
       attempt.throwIfEnded(scope);
       options.onSettled?.(scope);
@@ -192,6 +211,7 @@ export function runOnce(
   });
 }
 
+// Returns the recorded result of a finished step, or throws its recorded error.
 export async function replayed(attempt: Attempt, scope: Scope, record: StepRecord): Promise<unknown> {
   const requests = requestsToContinue(attempt, scope);
   if (requests.length > 0) await continueChildren(attempt, requests);
@@ -211,12 +231,12 @@ function tryOnce(attempt: Attempt, scope: Scope, work: () => unknown, timeoutMs:
       reject(error);
       attempt.aborted([...attempt.replay.abandonTry(scope), scope], error);
     }, timeoutMs);
-    // Not `resolve(promise)`, after which the timer could no longer reject.
+    // `resolve(promise)` would lock in the outcome, and the timer could no longer reject.
     Promise.resolve(attempt.runIn(scope, work)).then(resolve, reject);
   }).finally(() => clearTimeout(timer));
 }
 
-/** Nothing if the step is not tried again. */
+/** Returns the delay before the next try, or `undefined` if the step is not tried again. */
 function delayAfter(
   error: unknown,
   failures: number,
@@ -241,14 +261,17 @@ export async function retryOrThrow(attempt: Attempt, scope: Scope, error: unknow
     replay.noteFailure(scope, error, { error: describe(error), state });
     throw error;
   }
+
   attempt.aborted([...replay.abandonTry(scope), scope]);
   scope.isExecuting = false;
   const needsNewAttempt = replay.restart(scope, error);
+
   const until = replay.now() + Math.round(delayMs);
   if (!(error instanceof RetryLater)) scope.state.failures = failures + 1;
   const state = { until, ...(scope.contender && { at: scope.contender.position(until).time }) };
   replay.record(scope, { status: "waiting", error: describe(error), state });
   await attempt.save(scope);
+
   await makeTime(attempt, delayMs);
   await backOff(attempt, scope, until, needsNewAttempt);
 }
@@ -262,11 +285,15 @@ async function backOff(attempt: Attempt, scope: Scope, until: number, needsNewAt
     scope.contender.resume(attempt.replay.now(), true);
     attempt.changed.notify();
   }
+
   scope.tries += 1;
   scope.isRecorded = false;
 }
 
-/** The key is stored before it is used. So it does not depend on how a replay recognises the step. */
+/**
+ * Returns the step's random idempotency key. The key is stored before it is used, so it does not depend on how a replay
+ * matches the step.
+ */
 export async function idempotencyKey(attempt: Attempt): Promise<string> {
   const scope = currentStep(attempt, "idempotencyKey");
   if (!scope.state.idempotency_key) {

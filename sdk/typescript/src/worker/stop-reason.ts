@@ -1,4 +1,4 @@
-// Why a handler is interrupted, and how the server's messages map to that.
+// The reasons for interrupting a handler, and how they are derived from the server's messages.
 
 /**
  * The reason why a handler is being stopped. If the reason is "parked" or "shutdown", the task continues later in a new
@@ -10,7 +10,7 @@ export type StopReason = "parked" | "cancelled" | "timed_out" | "deadline" | "sh
 export const reasonOfRevocation = (reason: unknown): StopReason =>
   reason === "cancelled" || reason === "deadline" ? reason : "lost";
 
-/** Only its deadline fails a task while a worker holds the claim. */
+/** Maps the status of a task whose claim was lost. Only a deadline can fail a task while a worker holds its claim. */
 export function reasonOfStatus(status: unknown): StopReason {
   if (status === "cancelled") return "cancelled";
   return status === "failed" ? "deadline" : "lost";

@@ -1,4 +1,5 @@
-// Accompanies a handler, and completes, fails, parks or releases its task.
+// Runs a handler and reports the outcome to the server. The task is completed, failed, released for another worker, or
+// parked. To park a task is to release it while it waits, with the conditions under which the server wakes it again.
 
 import { inSpan } from "../client/tracing.js";
 import { type Attempt, warn } from "./attempt.js";
@@ -11,16 +12,19 @@ import { sendStates } from "./states.js";
 import type { StopReason } from "./stop-reason.js";
 import { makeTime } from "./waits.js";
 
-/** How long a waiting task keeps its slot, since a quick answer spares it a replay. */
+/** How long a waiting task keeps its slot before it is parked. A quick answer then needs no replay. */
 const HOLD_MS = 2_000;
-/** It does so once more for so many records, whose replay costs more, up to a minute. */
+/** A longer replay costs more, so the task keeps its slot for one more period per this many records, up to a minute. */
 const RECORDS_PER_HOLD = 200;
 const HOLDS_MAX = 30;
-/** Enough for branches that start together to reach their operations. */
+/** Enough time for branches that start together to reach their operations. */
 const SHORT_HOLD_MS = 20;
-/** When a task wakes that waits only for room among children that it does not await. */
+/** How long a task sleeps if it waits only because background children use up its limit on open children. */
 const ROOM_POLL_MS = 5_000;
-/** A task that is parked for a blocked child polls less often with each attempt, or it would take the slot back at once. */
+/**
+ * A task that is parked to let its child run sleeps longer with each attempt. Otherwise it would take the slot back at
+ * once.
+ */
 const YIELD_MS_PER_ATTEMPT = 1_000;
 const YIELD_MS_MAX = 30_000;
 const DELAY_MS_MAX = 30 * 86_400_000;
@@ -40,17 +44,21 @@ export async function supervise(attempt: Attempt, handler: () => Promise<unknown
       warn(`task ${attempt.task.id}: cannot read the step records: ${error.message}`);
       attempt.interrupt("lost");
     });
-    // A replay may have nothing new to pay for.
-    if (!attempt.hasEnded && attempt.checksBudget && attempt.replay.records.size === 0)
+
+    // Only a first run checks the budget here, because a replay may have no new work to pay for.
+    if (!attempt.hasEnded && attempt.checksBudget && attempt.replay.records.size === 0) {
       await checkBudget(attempt, attempt.replay.root).catch((error: unknown) => {
         if (!attempt.hasEnded) throw error;
       });
+    }
+
     const outcome = attempt.hasEnded ? undefined : await outcomeOf(attempt, handler, timeoutMs);
     if (outcome && "error" in outcome && !attempt.fault) return await fail(attempt, outcome.error);
     if (outcome && "output" in outcome) {
       attempt.replay.checkOutput(attempt.replay.root);
       attempt.reportLeftBehind(attempt.replay.root);
     }
+
     await flush(attempt);
     if (attempt.sleepMs) await attempt.send("release", { wake_at_first: true, sleep_ms: attempt.sleepMs });
     else if (!outcome) await attempt.send("release", { delay_ms: 0, reason: "the worker is shutting down" });
@@ -78,18 +86,22 @@ async function outcomeOf(
   const { replay, changed, task, children, outcomes } = attempt;
   let returned: Outcome | undefined;
   let parking: Parking | undefined;
+
   const settle = (outcome: Outcome): void => {
-    if ((parking || attempt.stopReason === "timed_out") && "output" in outcome)
+    if ((parking || attempt.stopReason === "timed_out") && "output" in outcome) {
       warn(
         `task ${task.id}: the handler continued after the task was parked or timed out, so its result is ` +
           "ignored. A catch block may have swallowed the `Interrupted` error that stops the handler. Rethrow " +
           "Interrupted if you catch it.",
       );
+    }
+
     returned = outcome;
     attempt.isHandlerRunning = false;
     attempt.isFailing = "error" in outcome;
     changed.notify();
   };
+
   const timer = timeoutMs === undefined ? undefined : startTimeout(attempt, timeoutMs);
   attempt.isHandlerRunning = true;
   attempt
@@ -98,25 +110,30 @@ async function outcomeOf(
       (output) => settle({ output }),
       (error: unknown) => settle({ error }),
     );
+
   try {
     while (!attempt.hasEnded) {
-      // Steps of other branches may commit first, or the next try would repeat them.
+      // Steps in other branches may finish and commit first. Otherwise the next try would repeat them.
       if (returned && replay.working.size === 0) {
         // A step that the handler has not awaited must still run before the task completes.
         if ("output" in returned && awaitsHandover(attempt)) break;
         attempt.end();
         return returned;
       }
+
       const isIdle = replay.isWaiting || (!returned && (awaitsBackoff(attempt) || mayInterruptListeners(attempt)));
-      if (!isIdle || children.isSending || outcomes.messageReaders > 0) await changed.wait();
-      else if (awaitsHandover(attempt) && !hasRunningStep(replay.root)) break;
-      else if (!(await changesWhileHeld(attempt))) {
+      if (!isIdle || children.isSending || outcomes.messageReaders > 0) {
+        await changed.wait();
+      } else if (awaitsHandover(attempt) && !hasRunningStep(replay.root)) {
+        break;
+      } else if (!(await changesWhileHeld(attempt))) {
         if (awaitsHandover(attempt)) break;
         replay.checkWaits();
         parking = { waits: replay.waits, listens: replay.listening.length > 0, isBlocking: children.areBlocked };
         attempt.interrupt("parked");
       }
     }
+
     if (!attempt.hasEnded) attempt.interrupt("shutdown");
     return attempt.failure ? { error: attempt.failure } : parking;
   } finally {
@@ -125,11 +142,16 @@ async function outcomeOf(
 }
 
 function awaitsBackoff({ replay: { working } }: Attempt): boolean {
-  for (const { contender } of working) if (!contender?.awaitsBackoff) return false;
+  for (const { contender } of working) {
+    if (!contender?.awaitsBackoff) return false;
+  }
   return working.size > 0;
 }
 
-/** A step does not count, because its function may be working beside its listener, and parking would repeat that work. */
+/**
+ * Whether the task only listens for messages and has a reason to give up its slot. Listening inside a step does not
+ * count, because the step's function may be doing other work, which parking would repeat.
+ */
 function mayInterruptListeners(attempt: Attempt): boolean {
   const { working, listening } = attempt.replay;
   if (!attempt.children.areBlocked && !awaitsHandover(attempt)) return false;
@@ -145,8 +167,9 @@ function startTimeout(attempt: Attempt, ms: number): NodeJS.Timeout {
 export function abortWith(attempt: Attempt, error: Error, reason: StopReason): void {
   if (attempt.hasEnded) return;
   for (const scope of attempt.replay.working) {
-    if (scope.operation.kind === "step" && scope.key && scope.order === undefined)
+    if (scope.operation.kind === "step" && scope.key && scope.order === undefined) {
       attempt.replay.noteFailure(scope, error, { error: describe(error) });
+    }
   }
   attempt.failure = error;
   attempt.interrupt(reason);
@@ -161,21 +184,25 @@ async function changesWhileHeld({ replay, changed, transport, outcomes, children
   const { count } = changed;
   const hasChanged = async (ms?: number): Promise<boolean> => (await changed.wait(ms)) || changed.count !== count;
   const polls = (): boolean => timersMs(replay.waits, replay.now()).some((ms) => ms <= HOLD_MS);
-  // The sleeps of a poll may be shorter than any hold.
+
+  // A handler that polls may sleep so briefly that it would never be parked, so a blocked child gets the slot at once.
   if (children.areBlocked && polls()) return hasChanged(0);
   if (await hasChanged(SHORT_HOLD_MS)) return true;
+
   const { waits } = replay;
   if (!children.areBlocked && waits.some(({ keepsSlot }) => keepsSlot?.())) return hasChanged();
   if (children.areBlocked || waits.some(({ needsNewAttempt }) => needsNewAttempt)) return false;
   if (polls()) return hasChanged();
   if (children.budgetWaitMs > 0) return false;
   if (waits.every(({ until, event }) => until !== undefined && event === undefined)) return false;
+
   const holds = Math.min(HOLDS_MAX, Math.ceil((replay.records.size + 1) / RECORDS_PER_HOLD));
   for (let hold = 0; hold < holds && !transport.needsSlot; hold += 1) {
-    // Only the agent that has created a child is told of its end.
+    // The server notifies only the agent that created a child, so the outcome may have to be fetched.
     if (hold > 0) outcomes.refreshSoon();
     if (await hasChanged(HOLD_MS)) return true;
   }
+
   return false;
 }
 
@@ -183,15 +210,18 @@ function park(attempt: Attempt, { waits, listens, isBlocking }: Parking): Promis
   const tasks = waits.flatMap(({ children = [] }) => [...children]);
   const unanswered = waits.flatMap(({ question }) => question ?? []);
   const events = waits.flatMap(({ event }) => event ?? []).map((name) => [name, attempt.inboxes.of(name).knownNumber]);
+
   const { budgetWaitMs, hasQueued } = attempt.children;
   const awaitsCreation =
     tasks.length === 0 && waits.some(({ question, event, until }) => !question && !event && until === undefined);
   const lacksRoom = awaitsCreation && (hasQueued || budgetWaitMs === 0);
   const creationMs = Math.min(budgetWaitMs || Infinity, lacksRoom ? ROOM_POLL_MS : Infinity);
+
   const yieldMs = isBlocking ? Math.min(attempt.replay.attempt * YIELD_MS_PER_ATTEMPT, YIELD_MS_MAX) : 0;
   const sleepMs = timersMs(waits, attempt.replay.now())
     .map((ms) => (ms > HOLD_MS ? ms : Math.max(ms, yieldMs)))
     .reduce((first, ms) => Math.min(first, ms), creationMs);
+
   return attempt.send("release", {
     wake_at_first: true,
     wake_at_message: listens || undefined,
@@ -211,7 +241,10 @@ async function complete(attempt: Attempt, output: unknown): Promise<void> {
   await attempt.send("complete", { output });
 }
 
-/** The library cannot tell a refund from a notification, after which handlers rely on another try. */
+/**
+ * Warns, but does not stop the retry. The library cannot know whether a step after a failure undid work, like a refund,
+ * or only sent a notification.
+ */
 function warnOfRollback(attempt: Attempt): void {
   const step = [...attempt.replay.records.all()].reverse().find(({ cleanup }) => cleanup);
   if (!step) return;
@@ -226,10 +259,12 @@ async function fail(attempt: Attempt, error: unknown): Promise<void> {
   const failed = replay.failures.prepareRetry(error, replay.root);
   if (!isFatal(error) && !failed[0]?.state?.exhausted) warnOfRollback(attempt);
   await flush(attempt);
+
   if (error instanceof RetryLater) {
     await makeTime(attempt, error.afterMs);
     return attempt.send("release", { wake_at_first: true, sleep_ms: asDelay(error.afterMs) });
   }
+
   await attempt.transport.reportFailure(attempt, error);
   await attempt.send("fail", {
     error: describe(error, failed[0]?.name),

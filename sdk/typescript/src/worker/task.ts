@@ -1,4 +1,5 @@
-// The task that a handler gets.
+// Defines the `task` object that a handler receives, and connects each of its methods to the operation that implements
+// it.
 
 import { pathOf } from "../client/api.js";
 import { Attachments, type HistoryFiles } from "../client/attachments.js";
@@ -520,13 +521,14 @@ function checkedPart(given: unknown): Part {
         "reserved for task.step()",
     );
   }
+
   if (part.type === "text" || part.type === "reasoning") part.text = checkedString("a text", part.text ?? "");
   part.arguments &&= asText(part.arguments);
   return checkedDepth("a part", part as Part);
 }
 
 /**
- * For the modules of frameworks.
+ * The attempt behind each task object, keyed by the task's signal. The framework integrations use it.
  * @internal
  */
 export const attempts = new WeakMap<object, Attempt>();
@@ -551,11 +553,12 @@ export async function readHistory(
 
 /** @internal */
 export function taskOf(attempt: Attempt): WorkerTask<unknown> {
-  // By its signal, which a copy of the task has too.
+  // The signal is the key, because a copy of the task object has the same signal.
   attempts.set(attempt.signal, attempt);
   const { id, input, external_client, claims, metadata, tags, is_instruction, schedule: by } = attempt.task;
   const { client_agent_id, price, up_to, trigger } = attempt.task;
   const fields = isFields(input) ? input : { text: input };
+
   return {
     id,
     input,
@@ -595,9 +598,10 @@ export function taskOf(attempt: Attempt): WorkerTask<unknown> {
     keep: (state, name = "") => keepState(attempt, state, name),
     step: (name: string | StepOptions, work: (...args: unknown[]) => unknown, ...args: unknown[]) => {
       const options = (isFields(name) ? name : { name }) as StepOptions;
-      if (typeof work !== "function")
+      if (typeof work !== "function") {
         // A replay builds this text again, so rewording it could make a parked task diverge.
         throw new Fatal(`step "${options.name}" needs a function, not the result of calling it`);
+      }
       return awaitedLater<never>(step(attempt, options, attempt.transport.standIns?.get(options.name) ?? work, args));
     },
     idempotencyKey: () => idempotencyKey(attempt),
@@ -636,7 +640,8 @@ export function taskOf(attempt: Attempt): WorkerTask<unknown> {
 }
 
 /**
- * A handler's output. If it yields, each item is written. Not `for await`, which drops what a generator returns.
+ * Returns a handler's output. If the handler is a generator, each yielded item is written first. `for await` cannot be
+ * used, because it drops the generator's return value.
  * @internal
  */
 export async function outputOf(
@@ -649,6 +654,7 @@ export async function outputOf(
     ? (result as Iterator<unknown>)
     : (result as Partial<AsyncIterable<unknown>> | null)?.[Symbol.asyncIterator]?.();
   if (!iterator) return result;
+
   try {
     for (;;) {
       signal.throwIfAborted();

@@ -1,4 +1,4 @@
-// Builds the registrations for priced capabilities, and declares a worker's handlers to the server.
+// Adds pricing to a capability's registration, and declares a worker's handlers to the server.
 
 import { toDecimal, toMicros } from "../client/amounts.js";
 import type { Api } from "../client/api.js";
@@ -48,14 +48,18 @@ export function withTerms(plain: Registration, options: CapabilityOptions): Regi
   const { capability } = plain;
   const price = toMicros(options.price ?? 0, "`price`");
   const floor = options.floor === undefined ? undefined : toMicros(options.floor, "`floor`");
-  if (floor !== undefined && (price === 0n || floor > price))
+  if (floor !== undefined && (price === 0n || floor > price)) {
     throw new RangeError("`floor` requires a positive `price`, and must not be higher than `price`");
+  }
+
   if (price === 0n) return [options.handoffs ? { ...plain, terms: { handoffs: true } } : plain];
+
   const handler: Handler = (task) => {
     requirePrice(attemptOf(task), price);
     return plain.handler(task);
   };
   const priced = { ...plain, handler, terms: { price: toDecimal(price), handoffs: Boolean(options.handoffs) } };
+
   if (floor === undefined) return [priced];
   const answer: Handler = (task) => bargain(attemptOf(task), capability, price, floor);
   return [priced, { capability: ON_OFFER_FOR + capability, slots: BARGAINING_SLOTS, handler: answer, isTrigger: true }];
@@ -67,16 +71,20 @@ export function withTerms(plain: Registration, options: CapabilityOptions): Regi
  */
 export async function declareHandlers(api: Api, registrations: Registration[]): Promise<string> {
   const served = registrations.filter(({ isTrigger }) => !isTrigger);
-  // Null removes the terms or the schema that an earlier deploy has left.
+  // Null removes the pricing or the schema that an earlier deployment has declared.
   const handlers = new Map<string, Fields | null>();
   for (const { capability } of served) handlers.set(canonicalName(ON_OFFER_FOR + capability), null);
-  for (const { capability, isTrigger, terms = null } of registrations)
+
+  for (const { capability, isTrigger, terms = null } of registrations) {
     handlers.set(canonicalName(capability), isTrigger ? {} : terms);
+  }
+
   const agent = await api.request<{ id: string; handlers?: Fields }>("PUT", "/api/v1/agents/me", {
     add_capabilities: served.map(({ capability }) => capability),
     input_schemas: Object.fromEntries(served.map(({ capability, inputSchema = null }) => [capability, inputSchema])),
     handlers: Object.fromEntries(handlers),
   });
+
   const [ignored] = [...handlers].find(([name, terms]) => terms && !agent.handlers?.[name]) ?? [];
   if (ignored === undefined) return agent.id;
   throw new MusterError(

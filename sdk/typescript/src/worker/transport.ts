@@ -1,4 +1,5 @@
-// What an attempt gets from the server, and how it sends to it.
+// The interface between an attempt (one run of a handler) and the server: the claim that it receives, and the actions
+// that it sends.
 
 import { type Api, pathOf } from "../client/api.js";
 import { MusterError } from "../client/errors.js";
@@ -11,15 +12,17 @@ import type { Signer } from "./signing.js";
 
 export type Action = "stream_chunk" | "renew" | "release" | "complete" | "fail";
 
-/** How a worker's socket or a host's link carries an attempt. */
+/** Carries an attempt's requests. A worker's socket and a hosted agent's connection both implement it. */
 export interface Transport {
   readonly api: Api;
-  /** Whether a waiting task keeps others from being served. */
+  /** Whether all slots are in use, so that a waiting task would keep other tasks from running. */
   readonly needsSlot: boolean;
-  /** By a step's name, what a test runs in place of its function. */
+  /** The functions that a test runs in place of steps, by step name. */
   readonly standIns?: ReadonlyMap<string, (...args: unknown[]) => unknown>;
   readonly signer?: Signer;
-  /** Whether an uncaught exception fails the attempt that it came from. A host deals with those itself. */
+  /**
+   * Whether an uncaught exception fails the attempt that caused it. A host of agents handles such exceptions itself.
+   */
   readonly containsUncaught?: boolean;
   send(action: Action, payload: Fields): Promise<unknown>;
   reportFailure(attempt: Attempt, error: unknown): void | Promise<void>;
@@ -49,7 +52,7 @@ export function sendByRest(api: Api, action: Action, payload: Fields): Promise<u
   return api.request(action === "complete" || action === "fail" ? "PUT" : "POST", path, payload);
 }
 
-/** Names the step whose record the server has refused. */
+/** Adds the step's name to the error with which the server rejected its record. */
 export function refusalOf(error: Error, record: StepRecord | undefined): Error {
   if (!(error instanceof MusterError) || !record?.name) return error;
   const hint =

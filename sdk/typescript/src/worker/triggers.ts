@@ -1,4 +1,5 @@
-// Turns the results of handlers for votes and offers into ballots and signed moves. Each offer's task makes at most one move.
+// Wraps the `worker.on` handlers for votes and price offers, and turns their results into ballots and signed responses.
+// Each offer runs as its own task, which responds at most once.
 
 import { toDecimal, toMicros } from "../client/amounts.js";
 import type { Fields } from "../client/values.js";
@@ -46,9 +47,12 @@ function respond(attempt: Attempt, choose: (standing: Standing) => Move): Promis
 /** The built-in handler of a capability with a `floor`. */
 export function bargain(attempt: Attempt, capability: string, price: bigint, floor: bigint): Promise<void> {
   const { terms, is_for_capability } = attempt.task.input as Offered;
-  // Signing other terms would promise something that no code has read.
-  if (is_for_capability && Object.keys(terms).every((name) => name === "capability"))
+  // Only offers without further terms are negotiated. Signing other terms would promise something that no code has
+  // checked.
+  if (is_for_capability && Object.keys(terms).every((name) => name === "capability")) {
     return respond(attempt, (standing) => sellerMove(standing, price, floor));
+  }
+
   const example = JSON.stringify({ capability });
   const reason =
     "this agent negotiates only the price of a new task. The offer's `terms` must contain the capability and " +
@@ -95,5 +99,6 @@ export function asTrigger(plain: Registration): Registration {
       return option;
     };
   }
+
   return trigger;
 }

@@ -18,22 +18,30 @@ function contain(error: unknown): boolean {
   const place = currentPlace.getStore();
   if (!place?.attempt.transport.containsUncaught) return false;
   if (isInterruption(error)) return true;
+
   const { attempt, scope, generation } = place;
-  if (attempt.hasEnded || scope.isAborted || scope.generation !== generation)
+  if (attempt.hasEnded || scope.isAborted || scope.generation !== generation) {
     warn(
       `task ${attempt.task.id}: the handler started background work without awaiting it, and that work ` +
         `threw ${inspect(error)}`,
     );
-  else abortWith(attempt, error instanceof Error ? error : new Error(inspect(error)), "lost");
+  } else {
+    abortWith(attempt, error instanceof Error ? error : new Error(inspect(error)), "lost");
+  }
+
   return true;
 }
 
-/** A program that listens for unhandled rejections itself decides what they mean. */
+/** If the program has its own listener for unhandled rejections, that listener decides what happens. */
 function onUnhandledRejection(reason: unknown): void {
-  if (!isInterruption(reason) && process.listenerCount("unhandledRejection") === 1 && !contain(reason)) throw reason;
+  if (isInterruption(reason) || process.listenerCount("unhandledRejection") !== 1) return;
+  if (!contain(reason)) throw reason;
 }
 
-/** A branch that nobody awaits any more is interrupted too, and that must not end the process. */
+/**
+ * Ignores unhandled `Interrupted` rejections. A branch that nobody awaits is interrupted too, and that must not end the
+ * process.
+ */
 export function tolerateInterruptions(): void {
   process.off("unhandledRejection", onUnhandledRejection).on("unhandledRejection", onUnhandledRejection);
 }
@@ -42,18 +50,21 @@ export function containUncaught(): void {
   tolerateInterruptions();
   if (isContaining) return;
   isContaining = true;
+
   // A permanent listener would also keep the process alive after exceptions that are not a handler's.
   process.on("uncaughtExceptionMonitor", (error) => {
     if (contain(error)) process.once("uncaughtException", () => {});
   });
-  // Argument parsers such as commander and yargs exit at a model's bad arguments.
+
+  // Tools that use argument parsers such as commander and yargs call `process.exit` if a model passes bad arguments.
   const exit = process.exit.bind(process);
   process.exit = (...args): never => {
     const attempt = currentPlace.getStore()?.attempt;
     // Node ends the process anyway if a listener for uncaught exceptions throws, so such a listener keeps its exit code.
     const hasCrashed = attempt?.failure && attempt.stopReason === "lost";
-    if (attempt?.transport.containsUncaught && attempt.isRunningCode && !hasCrashed)
+    if (attempt?.transport.containsUncaught && attempt.isRunningCode && !hasCrashed) {
       throw new Error(`the handler called process.exit(${args[0] ?? ""}); to end the worker, call worker.stop()`);
+    }
     return exit(...args);
   };
 }

@@ -20,7 +20,10 @@ export class Unwinding {
     return [...this.#attempts].filter((attempt) => attempt.transport === transport).length;
   }
 
-  /** Whether a handler of the same task or conversation, or the one that deferred this cleanup, could still undo its work. */
+  /**
+   * Whether an interrupted handler could still undo this attempt's work. That applies to a handler of the same task or
+   * conversation, and to the handler that deferred this cleanup task.
+   */
   conflictsWith({ task: { id, conversation_id, outcome } }: Attempt): boolean {
     return [...this.#attempts].some(
       ({ task }) =>
@@ -32,12 +35,18 @@ export class Unwinding {
   async add(attempt: Attempt): Promise<void> {
     const end = performance.now() + UNWIND_MS;
     this.#attempts.add(attempt);
-    while (attempt.isRunningCode && (await attempt.changed.wait(Math.max(0, end - performance.now()))));
-    if (attempt.isRunningCode)
+    while (attempt.isRunningCode) {
+      const wasNotified = await attempt.changed.wait(Math.max(0, end - performance.now()));
+      if (!wasNotified) break;
+    }
+
+    if (attempt.isRunningCode) {
       warn(
         `task ${attempt.task.id}: the handler is still running ${UNWIND_MS} ms after it was stopped. Pass ` +
           "task.signal to slow calls such as fetch(), so that they stop with the handler.",
       );
+    }
+
     this.#attempts.delete(attempt);
     this.changed.notify();
   }

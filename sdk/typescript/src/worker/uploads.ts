@@ -1,4 +1,4 @@
-// The steps that store a handler's files.
+// Implements `task.file` and `task.upload`, which store a handler's file in a recorded step.
 
 import { partOf, type StoredFile } from "../client/file-values.js";
 import { type FileData, nameOf, Transfers, type UploadOptions } from "../client/transfers.js";
@@ -8,7 +8,10 @@ import { libraryStep } from "./steps.js";
 
 export const transfersOf = (attempt: Attempt): Transfers => new Transfers(attempt.api, attempt.task.id);
 
-/** The content is no argument of the step, since a replay may make it anew, with another time in it. */
+/**
+ * Uploads a file. The content is not part of the step's identity, because a replay may generate it again with, say, a
+ * new timestamp.
+ */
 export async function upload(
   attempt: Attempt,
   data: FileData,
@@ -23,7 +26,6 @@ export async function upload(
     return file;
   }
 
-  return (await libraryStep(attempt, { name: isShown ? "write a file" : "upload a file" }, store, [
-    name,
-  ])) as StoredFile;
+  const stepName = isShown ? "write a file" : "upload a file";
+  return (await libraryStep(attempt, { name: stepName }, store, [name])) as StoredFile;
 }

@@ -31,8 +31,9 @@ export interface VoteOptions {
 async function teamId(api: Api, team: string): Promise<string> {
   if (isId(team)) return team;
   const [first, second] = (await api.list<Team>("/api/v1/teams")).filter(({ name }) => name === team);
-  if (!first)
+  if (!first) {
     throw new Fatal(`this agent is not in a team named '${team}': check the name, or add the agent to the team`);
+  }
   if (second) throw new Fatal(`this agent is in several teams named '${team}': pass the team's id`);
   return first.id;
 }
@@ -57,7 +58,7 @@ export async function vote(
   for (;;) {
     const id = await requestStep(attempt, { name: `vote in ${team}`, about: [question, options] }, open);
     const result = await receiveDeal(attempt, id, timeoutMs + DAY_MS);
-    // A vote is withdrawn when its task ends, so this task is a retry, and asks again.
+    // The server withdraws a vote when its task ends. This task must therefore be a retry, and it opens a new vote.
     if (isFields(result) && result.withdrawn) continue;
     if (isFields(result) && "winner" in result) return result.winner as string | null;
     throw new Fatal(`the vote in the team '${team}' has no result, because the team or the vote was erased`);
@@ -67,11 +68,13 @@ export async function vote(
 export async function castBallot(attempt: Attempt, option: unknown): Promise<void> {
   const { team_id, vote_id, options } = attempt.task.input as VoteInput;
   if (option === undefined || option === null) return;
-  if (!options.includes(option as string))
+  if (!options.includes(option as string)) {
     throw new Fatal(
       `the vote handler returned ${printable(option)}, which is not one of the options ${printable(options)}. ` +
         "Return an option, or null to abstain",
     );
+  }
+
   await requestStep(attempt, { name: "cast the ballot", about: option }, async () => {
     try {
       await attempt.api.request("POST", `${pathOf("teams", team_id)}/votes/${vote_id}/ballot`, { option });

@@ -1,4 +1,4 @@
-// Waits for a time, and for steering messages.
+// Implements `task.sleep`, and `task.messages`, which yields the steering messages that users send to a running task.
 
 import { pathOf } from "../client/api.js";
 import { MusterError } from "../client/errors.js";
@@ -11,13 +11,19 @@ import { hold, orderTimer, TIMER_MS_MAX, timerStart } from "./rivals.js";
 import type { Scope, Wait } from "./scope.js";
 
 const DAY_MS = 86_400_000;
-/** A shorter sleep keeps its slot, and is worth no request unless it passes the deadline. */
+/** A shorter sleep stays on its worker, and extends the deadline only if it would actually pass it. */
 const SHORT_SLEEP_MS = 2_000;
 
-/** Moves a default deadline that a wait comes close to. Returns false if the client's own is in the way. */
+/**
+ * Extends the task's default deadline if a wait would come close to it. Returns false if the client has set a deadline
+ * that is too early.
+ */
 export async function makeTime(attempt: Attempt, ms: number): Promise<boolean> {
   const leftMs = Date.parse(attempt.task.deadline_at ?? "") - attempt.replay.now();
-  if (!(ms + (ms > SHORT_SLEEP_MS ? DAY_MS : 0) > leftMs)) return true;
+  const marginMs = ms > SHORT_SLEEP_MS ? DAY_MS : 0;
+  const needsExtension = ms + marginMs > leftMs;
+  if (!needsExtension) return true;
+
   try {
     await attempt.send("renew", { needs_ms: Math.round(ms) });
     return true;
@@ -27,13 +33,13 @@ export async function makeTime(attempt: Attempt, ms: number): Promise<boolean> {
   }
 }
 
-/** A retry has a new deadline, which an inherited wait has not moved yet. */
+/** Extends the deadline for a wait that a retry has inherited. The retry is a new task with its own deadline. */
 export async function makeTimeAgain(attempt: Attempt, record: StepRecord): Promise<void> {
   const leftMs = (record.state?.until ?? 0) - attempt.replay.now();
   if (!record.attempt && leftMs > 0) await makeTime(attempt, leftMs);
 }
 
-/** Returns after `msMax` at the latest, unless the task is parked. */
+/** Waits until `wait.until`, but at most for `msMax`. The task may be parked meanwhile. */
 export async function waitUntil(
   attempt: Attempt,
   scope: Scope,
@@ -43,6 +49,7 @@ export async function waitUntil(
   if (wait.needsNewAttempt) return attempt.wait(scope, wait, () => false);
   const { now } = attempt.replay;
   const until = Math.min(wait.until, now() + msMax);
+
   while (now() < until) {
     let isOver = false;
     const end = (): void => {
@@ -57,6 +64,7 @@ export async function waitUntil(
 export function sleep(attempt: Attempt, given: number): Promise<void> {
   if (!Number.isFinite(given)) throw new Fatal("the duration of task.sleep() must be a finite number of milliseconds");
   const ms = Math.max(0, Math.round(given));
+
   // A sleep's key leaves out its duration, which is often computed from the clock.
   return attempt.operation(
     { kind: "sleep", name: "sleep", digest: String(ms), recognition: "sleep" },
@@ -65,14 +73,16 @@ export function sleep(attempt: Attempt, given: number): Promise<void> {
       let until = record?.status === "waiting" ? record.state?.until : undefined;
       if (until === undefined) {
         until = timerStart(attempt, scope) + ms;
-        // In a race a sleep is a timeout, which need not end.
-        if (!(await makeTime(attempt, ms)) && !scope.path.some(({ operation }) => operation.kind === "race"))
+        // In a race, a sleep serves as a timeout, so it may extend beyond the deadline.
+        if (!(await makeTime(attempt, ms)) && !scope.path.some(({ operation }) => operation.kind === "race")) {
           // A replay builds this text again, so rewording it could make a parked task diverge.
           throw new Fatal(`a sleep of ${ms} ms would end after the deadline that the task's caller has set`);
+        }
         await attempt.begin(scope, { state: { until } });
       } else if (record) {
         await makeTimeAgain(attempt, record);
       }
+
       await waitUntil(attempt, scope, { until });
       await orderTimer(attempt, scope, until);
       attempt.throwIfEnded(scope);
@@ -85,10 +95,12 @@ export async function* messages(attempt: Attempt, waits: boolean): AsyncGenerato
   const { replay, outcomes } = attempt;
   const scope = attempt.scope();
   const prefix = replay.nextKey(scope, "messages");
+
   for (let number = 1; ; number += 1) {
     const key = `${prefix}/${number}`;
     const recorded = replay.records.get(key);
     if (!recorded && scope.isReplaying && !waits) return;
+
     const outer = scope.contender;
     const contender = outer && new Contender(outer, "message", key, outer.clock, replay.now());
     try {
@@ -104,6 +116,7 @@ export async function* messages(attempt: Attempt, waits: boolean): AsyncGenerato
       contender?.leave(replay.now());
       if (contender) attempt.changed.notify();
     }
+
     attempt.sendOutbox();
     yield asText(replay.records.get(key)?.result);
   }
@@ -115,17 +128,23 @@ interface SteeringMessage {
   inserted_at: string;
 }
 
-/** Returns all steering messages of the task, oldest first. Those that it has taken are in `attempt.messageIds`. */
+/**
+ * Returns all steering messages of the task, oldest first. The ids of those already consumed are in
+ * `attempt.messageIds`.
+ */
 export async function readSteering({ api, task, messageIds, replay }: Attempt): Promise<SteeringMessage[]> {
   const steering = await api.request<SteeringMessage[]>("GET", `${pathOf("tasks", task.id)}/messages?steering=true`);
   if (steering.every(({ id }) => messageIds.has(id))) return steering;
-  // A framework module takes a message by writing it in a step, which a replay may not have reached yet.
-  for (const { status, output = [] } of replay.records.all())
-    for (const part of output) if (status === "completed" && part.type === "message") messageIds.add(part.id);
+  // A framework integration consumes a message by writing it in a step, which a replay may not have reached yet.
+  for (const { status, output = [] } of replay.records.all()) {
+    for (const part of output) {
+      if (status === "completed" && part.type === "message") messageIds.add(part.id);
+    }
+  }
   return steering;
 }
 
-/** Returns false if there is no new message. */
+/** Consumes and records the next steering message. Returns false if there is none. */
 async function takeMessage(
   attempt: Attempt,
   scope: Scope,
@@ -138,6 +157,7 @@ async function takeMessage(
   try {
     const steering = await readSteering(attempt);
     attempt.throwIfEnded(scope);
+
     const next = steering.find(({ id }) => !messageIds.has(id));
     if (!next) return false;
     if (contender) {
@@ -149,6 +169,7 @@ async function takeMessage(
         return true;
       }
     }
+
     messageIds.add(next.id);
     attempt.replay.takeMessage(scope, key, next.id, next.content, contender?.end?.time);
     return true;
@@ -163,10 +184,12 @@ async function takeMessage(
 async function listen(attempt: Attempt, scope: Scope, contender: Contender | undefined, news: number): Promise<void> {
   const { listening } = attempt.replay;
   const hasNews = (): boolean => attempt.outcomes.messageNews !== news;
+
   listening.push(scope);
   if (contender) contender.hasNews = hasNews;
   attempt.changed.notify();
   await attempt.changed.until(() => attempt.hasEnded || scope.isAborted || hasNews());
+
   listening.splice(listening.indexOf(scope), 1);
   if (contender) contender.hasNews = undefined;
   attempt.throwIfEnded(scope);

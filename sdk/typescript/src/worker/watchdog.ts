@@ -1,5 +1,5 @@
-// A thread that acts for the worker while a handler blocks the event loop, and with it the connections. It renews the
-// claims, fails those whose handler has timed out, and answers the health probes.
+// A thread that stands in for the worker while a handler blocks the event loop, and therefore the connections. It
+// renews the claims, fails the tasks whose handler has timed out, and answers the health probes.
 
 import { once } from "node:events";
 import { Worker as Thread } from "node:worker_threads";
@@ -9,16 +9,20 @@ import { SILENCE_MS } from "./channel.js";
 import type { ProbeAddress } from "./settings.js";
 
 const CHECK_MS = 1_500;
-/** After so many checks the probes fail. By then the server has closed the silent sockets, and assigns no more tasks. */
+/**
+ * The probes fail after this many checks without a message. By then, the server has closed the silent sockets and
+ * assigns no more tasks.
+ */
 const SILENT_CHECKS_MAX = 5;
 
 /**
- * As text, since a bundler would not find a file; in a bundle the thread has only Node's own `fetch`.
- * Any message shows that the event loop runs.
+ * The thread's program is a string, because a bundler would not include a separate file. In a bundle, the thread cannot
+ * import the proxy support and uses Node's own `fetch`. Any message from the main thread shows that its event loop is
+ * running.
  */
 const PROGRAM = `import("node:worker_threads").then(async ({ parentPort, workerData }) => {
   let { url, headers, file, probe, readiness } = workerData;
-  const findRoute = async () => (await import(new URL("../client/network.js", file))).routeTo(url);
+  const findRoute = async () => (await import(new URL("../../client/http/network.js", file))).routeTo(url);
   const send = (await findRoute().catch(() => {}))?.fetch ?? fetch;
   const claims = new Map();
   let checks = 0;
@@ -92,9 +96,11 @@ export class Watchdog {
     const workerData = { url: api.url, headers: api.headers, file: import.meta.url, probe, readiness: this.#readiness };
     this.#thread = new Thread(PROGRAM, { eval: true, workerData, execArgv: [] });
     this.#timer = setInterval(() => {
-      [this.#beatBeforeAt, this.#beatAt] = [this.#beatAt, performance.now()];
+      this.#beatBeforeAt = this.#beatAt;
+      this.#beatAt = performance.now();
       this.renewKey(api);
     }, CHECK_MS / 2);
+
     this.#thread.on("error", (error) =>
       console.warn(
         "the worker's watchdog thread failed. If a handler now blocks the event loop, Muster may assume that the " +
@@ -117,7 +123,7 @@ export class Watchdog {
     Atomics.store(this.#readiness, 0, Number(isReady));
   }
 
-  /** Until the returned function is called. */
+  /** Keeps the claim alive during a blocked event loop, until the returned function is called. */
   watch(claim: object): () => void {
     const body = JSON.stringify(claim);
     this.#thread.postMessage({ add: body });

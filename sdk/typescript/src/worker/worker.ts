@@ -1,4 +1,4 @@
-// A process that serves capabilities: its start, its signals and its orderly end.
+// The `Worker` class, which registers handlers, connects to the server, and shuts down gracefully on a signal.
 
 import { setTimeout as sleep } from "node:timers/promises";
 import { Api } from "../client/api.js";
@@ -35,7 +35,7 @@ import { Unwinding } from "./unwinding.js";
 import type { VoteInput } from "./votes.js";
 import { Watchdog } from "./watchdog.js";
 
-/** The server's limit for one connection. */
+/** The server's limit on the slots of one connection. */
 const SLOTS_MAX = 100;
 const STICKY_MS_MAX = 3_600_000;
 const RELEASE_MS = 3_000;
@@ -65,14 +65,18 @@ function registrationOf(
 ): Registration {
   const [capability, shared] = resolve(target);
   const { slots = 10, version = 0, continues = [], timeoutMs = 1, sticky = false } = options;
-  if (typeof handler !== "function")
+  if (typeof handler !== "function") {
     throw new TypeError('pass a capability and its handler, as in worker.task("support", handler)');
+  }
   if (!Number.isInteger(slots) || slots < 1) throw new RangeError("`slots` must be a positive integer");
-  if (![version, ...continues].every((number) => Number.isInteger(number) && number >= 0))
+  if (![version, ...continues].every((number) => Number.isInteger(number) && number >= 0)) {
     throw new RangeError("`version` and the items of `continues` must be non-negative integers");
+  }
   if (!(timeoutMs > 0)) throw new RangeError("`timeoutMs` must be positive");
-  if (typeof sticky !== "boolean" && !(sticky >= 0 && sticky <= STICKY_MS_MAX))
+  if (typeof sticky !== "boolean" && !(sticky >= 0 && sticky <= STICKY_MS_MAX)) {
     throw new RangeError("`sticky` must be a boolean, or a number of milliseconds up to an hour");
+  }
+
   const { input = shared?.input, output = shared?.output, inputSchema = shared?.inputSchema } = options;
   const type = taskType(capability, { input, output, inputSchema });
   return {
@@ -163,8 +167,9 @@ export class Worker {
   ): this;
   on(type: string, ...rest: Arguments<HandlerOptions>): this {
     const [options, handler] = rest.length === 1 ? [{}, ...rest] : rest;
-    if (typeof type !== "string" || !type || typeof handler !== "function")
+    if (typeof type !== "string" || !type || typeof handler !== "function") {
       throw new TypeError('pass a message type and its handler, as in worker.on("note", handler)');
+    }
     warnOfUnknown("a handler for messages, offers or votes", options, HANDLER_OPTIONS);
     return this.add([asTrigger(registrationOf(`on:${type}`, options, handler))]);
   }
@@ -175,8 +180,9 @@ export class Worker {
    * second, and so on.
    */
   middleware(middleware: Middleware): this {
-    if (typeof middleware !== "function")
+    if (typeof middleware !== "function") {
       throw new TypeError("a middleware must be a function, as in worker.middleware((call, next) => next())");
+    }
     this.#middleware.push(middleware);
     return this;
   }
@@ -184,10 +190,12 @@ export class Worker {
   /** @internal */
   add(registrations: Registration[]): this {
     const taken = registrations.find(({ capability }) => this.#registrations.has(capability));
-    if (taken)
+    if (taken) {
       throw new TypeError(`"${taken.capability}" already has a handler: register only one handler for each name`);
-    for (const registration of registrations)
+    }
+    for (const registration of registrations) {
       this.#registrations.set(registration.capability, { ...registration, middleware: this.#middleware });
+    }
     return this;
   }
 
@@ -202,6 +210,7 @@ export class Worker {
       this.stop();
     };
     for (const signal of SIGNALS) process.on(signal, onSignal);
+
     try {
       await this.#serve((text) => console.error(text));
     } catch (error) {
@@ -211,6 +220,7 @@ export class Worker {
     } finally {
       for (const signal of SIGNALS) process.off(signal, onSignal);
     }
+
     // A handler that ignores its signal would keep the process alive.
     if (wasSignalled) setTimeout(() => process.exit(), RELEASE_MS).unref();
   }
@@ -256,26 +266,33 @@ export class Worker {
   }
 
   async #serve(say: (text: string) => void): Promise<void> {
-    if (process.env[CHECKING])
+    if (process.env[CHECKING]) {
       throw new MusterError("A worker cannot be started during `muster-agents check`.", "checking");
+    }
+
     const api = new Api(this.#options, "MUSTER_KEY");
     const signer = new Signer(api, this.#options.signingKey);
     const { name, drainMs, probe } = this.settings();
+
     const watchdog = await Watchdog.start(api, probe);
     const unwinding = new Unwinding();
     const consumers: Consumer[] = [];
     const onReadinessChange = (): void =>
       watchdog.setReady(this.#stops === 0 && consumers.every(({ channel }) => channel.isReady));
+
     try {
       const agent = await Promise.race([this.#register(api, signer), this.#untilStop(1)]);
       if (!agent) return;
       watchdog.renewKey(api);
       containUncaught();
+
       const context = { api, agent, name, signer, watchdog, unwinding, onReadinessChange };
       for (const registration of this.#registrations.values()) {
-        for (let left = registration.slots; left > 0; left -= SLOTS_MAX)
+        for (let left = registration.slots; left > 0; left -= SLOTS_MAX) {
           consumers.push(this.consumer(context, { ...registration, slots: Math.min(left, SLOTS_MAX) }));
+        }
       }
+
       const ready = Promise.all(consumers.map(({ channel }) => channel.ready()));
       void ready.then(() => say(`Serving ${[...this.#registrations.keys()].join(", ")} for ${api.url}`));
       void this.#untilStop(1).then(onReadinessChange);
@@ -289,11 +306,13 @@ export class Worker {
 
   /** Returns the agent's id. */
   async #register(api: Api, signer: Signer): Promise<string> {
-    if (this.#registrations.size === 0)
+    if (this.#registrations.size === 0) {
       throw new MusterError("Add a handler with worker.task(…) before the worker runs.", "no_handler");
+    }
+
     const registrations = [...this.#registrations.values()];
     try {
-      // The key comes first, so that a worker which cannot sign invites no offers.
+      // The signing key is checked first, so that a worker that cannot sign does not invite offers.
       if (registrations.some(answersOffers)) await signer.identity();
       return await declareHandlers(api, registrations);
     } catch (error) {

@@ -1,4 +1,5 @@
-// The sockets of `ctx.acceptWebSocket`. Their events go to methods of the object, which may therefore sleep between them.
+// Manages the sockets that a Durable Object has passed to `ctx.acceptWebSocket`. Their events go to methods of the
+// object, so the object can be unloaded between events.
 
 import { TAG_LENGTH_MAX, TAGS_MAX } from "../connection.js";
 import { type Message, RESTART, RESTART_REASON } from "../tunnels.js";
@@ -22,7 +23,7 @@ export class AcceptedSockets {
     return this.#sockets.has(port);
   }
 
-  /** The newest first. */
+  /** Returns the sockets, newest first. */
   list(tag: string | undefined): WebSocket[] {
     const all = [...this.#sockets.values()].reverse();
     return tag === undefined ? all : all.filter((socket) => portOf(socket).saved.tags?.includes(tag));
@@ -32,8 +33,10 @@ export class AcceptedSockets {
     const port = portOf(socket);
     const tags = [...new Set(given.map(String))];
     if (port.hasReceiver) throw new Error("This WebSocket was already accepted.");
-    if (tags.length > TAGS_MAX || tags.some((tag) => tag.length > TAG_LENGTH_MAX))
+    if (tags.length > TAGS_MAX || tags.some((tag) => tag.length > TAG_LENGTH_MAX)) {
       throw new Error(`A WebSocket can have at most ${TAGS_MAX} tags, each with at most ${TAG_LENGTH_MAX} characters.`);
+    }
+
     port.save({ tags, autoResponse: this.autoResponse });
     this.#sockets.set(port, socket);
     port.listen({
@@ -42,7 +45,7 @@ export class AcceptedSockets {
     });
   }
 
-  /** Returns the client's end. */
+  /** Recreates a socket that an earlier run of the object accepted, and returns the client's end of it. */
   restore(saved: SavedSocket): Port {
     const port = Object.assign(new Port(), { saved });
     this.autoResponse ??= saved.autoResponse;
@@ -51,22 +54,23 @@ export class AcceptedSockets {
   }
 
   setAutoResponse(pair: WebSocketRequestResponsePair | undefined): void {
-    if (pair && Math.max(pair.request.length, pair.response.length) > AUTO_RESPONSE_LENGTH_MAX)
+    if (pair && Math.max(pair.request.length, pair.response.length) > AUTO_RESPONSE_LENGTH_MAX) {
       throw new RangeError(
         "The request or response passed to setWebSocketAutoResponse() is too long. Each can have at most " +
           `${AUTO_RESPONSE_LENGTH_MAX} characters.`,
       );
+    }
     if (JSON.stringify(pair) === JSON.stringify(this.autoResponse)) return;
     this.autoResponse = pair;
     for (const port of this.#sockets.keys()) port.save({ autoResponse: pair });
   }
 
-  /** The client broke the protocol. */
+  /** Reports that the client has violated the WebSocket protocol. */
   fail(port: Port, error: Error): Promise<unknown> | undefined {
     return this.#call(port, (object, socket) => object.webSocketError?.(socket, error));
   }
 
-  /** Without events. */
+  /** Closes all sockets without calling the object's handlers. */
   closeAll(): void {
     const ports = [...this.#sockets.keys()];
     this.#sockets.clear();
@@ -74,8 +78,9 @@ export class AcceptedSockets {
   }
 
   #onMessage(port: Port, message: Message): unknown {
-    if (message !== this.autoResponse?.request)
+    if (message !== this.autoResponse?.request) {
       return this.#call(port, (object, socket) => object.webSocketMessage?.(socket, message));
+    }
     port.save({ respondedAt: Date.now() });
     return port.send(this.autoResponse.response);
   }
@@ -91,6 +96,7 @@ export class AcceptedSockets {
     if (!socket) return undefined;
     const actor = this.#actor();
     const handled = actor.deliver((object) => handler(object, socket)).catch((error: unknown) => actor.run.log(error));
+
     if (this.eventTimeoutMs === null) return handled;
     const deadline = setTimeout(
       () =>
@@ -102,6 +108,7 @@ export class AcceptedSockets {
         ),
       this.eventTimeoutMs,
     );
+
     return handled.finally(() => clearTimeout(deadline));
   }
 }

@@ -1,4 +1,5 @@
-// One Durable Object or facet in memory, from its constructor until it is aborted or its instance stops.
+// An actor is one Durable Object or facet (a child object) in memory, from its construction until it is aborted or its
+// instance stops. Its input gate delivers events to the object one at a time.
 
 import { setMaxListeners } from "node:events";
 import type { Database } from "../sql/database.js";
@@ -24,10 +25,10 @@ export interface ActorOptions {
   id: DurableObjectId | string;
   props?: unknown;
   database: Database;
-  /** Names a facet within its instance; empty for the instance's own object. */
+  /** The facet's path within its instance. It is empty for the instance's top-level object. */
   path: string;
   onAbort?: () => void;
-  /** These two outlast the actor. A facet has neither. */
+  /** The alarm and the sockets outlive the actor. They are not passed to a facet. */
   alarm?: Alarm;
   sockets?: AcceptedSockets;
 }
@@ -56,23 +57,26 @@ export class Actor {
   get database(): Database {
     this.signal.throwIfAborted();
     const { database } = this.options;
-    // What it wrote would be rolled back with somebody else's work.
-    if (database.isInTransaction && !this.gate.admits(currentScope().section))
+
+    // A write from outside the open transaction would be rolled back together with it.
+    if (database.isInTransaction && !this.gate.admits(currentScope().section)) {
       throw new Error(
         "This Durable Object's storage is locked, because another handler has an open transaction. Wait for " +
           "that transaction to finish.",
       );
+    }
+
     return database;
   }
 
-  /** Runs an event once the gate lets it in. */
+  /** Runs an event handler as soon as the input gate admits it. */
   deliver<T>(event: (object: Handlers) => T | PromiseLike<T>, section?: Section): Promise<T> {
     const run = () => enter({ run: this.run, actor: this, section }, () => event(this.#object));
     return this.#track((resolve, reject) =>
       this.gate.wait(section, () => {
         try {
           const result = run();
-          // A promise costs as much as the rest of a short handler.
+          // Avoid a promise if possible, because it costs as much as the rest of a short handler.
           if (result === undefined) resolve(result);
           else Promise.resolve(result).then(resolve, reject);
         } catch (error) {
@@ -96,6 +100,7 @@ export class Actor {
           if (this.#rejecters.delete(fail)) this.run.leave();
           settle(value);
         };
+
       const fail: (reason: unknown) => void = ending(reject);
       this.#rejecters.add(fail);
       this.run.enter();
@@ -103,7 +108,7 @@ export class Actor {
     });
   }
 
-  /** Runs `work` while no other event is let in. */
+  /** Runs `work`, and admits no other events until it has finished. */
   async block<T>(work: () => T | PromiseLike<T>): Promise<T> {
     const section = { parent: currentScope().section };
     await this.gate.begin(section);
@@ -111,6 +116,7 @@ export class Actor {
       () => this.abort(new Error("blockConcurrencyWhile() took over 30 seconds, so the Durable Object was reset.")),
       BLOCK_MS_MAX,
     );
+
     try {
       return await this.unlessAborted(scopes.run({ run: this.run, actor: this, section }, promised<T>, work));
     } finally {
@@ -119,7 +125,10 @@ export class Actor {
     }
   }
 
-  /** Fails the actor's events and closes its sockets. Its code gets no more input, and can store nothing. */
+  /**
+   * Rejects the actor's pending events and closes its sockets. Its code then receives no input and cannot store
+   * anything.
+   */
   abort(reason: unknown): void {
     if (this.signal.aborted) return;
     this.gate.close();

@@ -1,8 +1,8 @@
-// The alarm of a Durable Object. Its time is in the database, so it commits with the writes around it; a timer of Muster wakes
-// the instance.
+// The alarm of a Durable Object. Its time is stored in the object's database, so that it commits together with other
+// writes. A timer on the Muster server wakes the instance at that time.
 //
-// The timer moves to an earlier time before the commit, and to a later one after it. A crash in between thus wakes the instance
-// too early at worst, and the timer is set right then.
+// The timer is moved to an earlier time before the commit, and to a later time after the commit. At worst, a crash in
+// between wakes the instance too early, and the timer is then corrected.
 
 import { setTimeout as sleep } from "node:timers/promises";
 import type { Frame, TimerEntry } from "../frames.js";
@@ -17,11 +17,11 @@ const STORE_RETRY_MS = 500;
 export class Alarm {
   readonly #run: ObjectRun;
   readonly #metadata: KeyValues;
-  /** The time of Muster's timer; NaN if that is unknown. */
+  /** The time of the server's timer, or NaN if it is unknown. */
   #timerAt: number | undefined;
-  /** While the handler runs, and has neither set nor deleted the alarm. */
+  /** True while the handler is running and has neither set nor deleted the alarm. */
   #isRunning = false;
-  /** While a fired timer waits for its handler. Setting that timer again would reset its count of retries. */
+  /** True while a fired timer waits for its handler to start. Setting the timer again would reset its retry count. */
   #isStarting = false;
   #isUpdatePending = false;
 
@@ -45,7 +45,10 @@ export class Alarm {
   set(at: number): void {
     this.#metadata.put(ID, at);
     this.#isRunning = false;
-    if (!(at >= (this.#timerAt ?? Infinity))) this.#setTimer(at, true);
+
+    // The negation also covers NaN.
+    const mayBeEarlier = !(at >= (this.#timerAt ?? Infinity));
+    if (mayBeEarlier) this.#setTimer(at, true);
     this.updateSoon();
   }
 
@@ -56,11 +59,13 @@ export class Alarm {
   }
 
   async fire({ entry, attempt, last, again }: Frame<"timer">): Promise<void> {
-    if (entry.id !== ID)
+    if (entry.id !== ID) {
       return this.#run.log(
         `The scheduled call to ${entry.call}() was skipped, because this class no longer extends \`Agent\` from ` +
           "muster-agents. If you still need the call, schedule it again.",
       );
+    }
+
     // Muster deletes the timer when this event ends.
     if (this.#timerAt === entry.at) this.#timerAt = undefined;
     const isDue = () => this.#metadata.get(ID) === entry.at;
@@ -78,6 +83,7 @@ export class Alarm {
           scheduledTime: entry.at,
         });
       });
+
       if (this.#isRunning) this.delete();
     } catch (error) {
       this.#run.log(error);

@@ -1,3 +1,4 @@
-// What depends on a project's compatibility date and flags. All else behaves as at the newest date.
+// The behaviour that depends on a Cloudflare project's compatibility date and flags. Everything else follows the newest
+// date.
 
 export const behaviour = { deleteAllDeletesAlarm: true, binaryType: "blob" };

@@ -1,4 +1,5 @@
-// Muster's connections to one instance: sockets of clients, and tunnels that carry a stub's socket or its calls.
+// Handles the connections that Muster routes to one Durable Object. A connection is either a client's WebSocket or a
+// tunnel, which carries a WebSocket or RPC calls from another object's stub.
 
 import { Deferred } from "../../deferred.js";
 import { decodeBytes, messageField, opaqueJson } from "../encoding.js";
@@ -16,7 +17,7 @@ import { ABNORMAL, portOf } from "./socket.js";
 const STATE_BYTES_MAX = 64 * 1024;
 
 interface Connection extends Sink {
-  /** Whether the next run can take it over now. */
+  /** Whether the connection can currently survive a restart of the instance. */
   isRestorable: () => boolean;
   fail?: (error: Error) => unknown;
 }
@@ -58,7 +59,10 @@ export class Connections {
     await connection?.close(code, reason);
   }
 
-  /** Closes those that need this run's memory. If its work is cut short, that is all: clients recover by connecting again. */
+  /**
+   * Closes the connections that cannot survive a restart. If running work is being aborted, it closes all of them, so
+   * that clients recover by reconnecting.
+   */
   stop(isCutShort: boolean): void {
     for (const [c, connection] of this.#open) {
       if (isCutShort || !connection.isRestorable()) this.#sinkOf(c).close(RESTART, RESTART_REASON);
@@ -112,14 +116,16 @@ export class Connections {
     } catch (error) {
       sink.send(writeError(error));
     }
+
     sink.close(1011, "Refused");
   }
 
-  /** @param port The client's end of a pair. */
+  /** Connects a Muster connection to `port`, which is the client's end of a `WebSocketPair`. */
   #couple(c: number, port: Port): void {
     const run = this.#run;
     const hibernates = run.sockets.has(port.peer);
     const release = hibernates ? undefined : run.keepAlive();
+
     this.#open.set(c, {
       send: (message) => port.send(message),
       close(code, reason) {
@@ -129,11 +135,13 @@ export class Connections {
       fail: (error) => run.sockets.fail(port.peer, error),
       isRestorable: () => hibernates,
     });
+
     if (hibernates) {
       port.peer.onSave = (saved) =>
         run.sendFields("connection", `"c":${c},"state":${opaqueJson("The attachment", saved, STATE_BYTES_MAX)}`);
       port.peer.save({});
     }
+
     port.listen(this.#sinkOf(c));
   }
 }

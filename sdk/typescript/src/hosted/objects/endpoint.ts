@@ -1,4 +1,5 @@
-// What a stub leads to: an object, a facet or an entry point, in this process or behind a tunnel.
+// An endpoint is the target of a stub (the proxy through which code calls another object). It is a Durable Object, a
+// facet or an entry point, either in this process or reached through a tunnel to another host.
 
 import type { Sink } from "../tunnels.js";
 import type { Handlers } from "./actor.js";
@@ -8,12 +9,12 @@ import { access, type Invoke, stubOf } from "./rpc/stub.js";
 import { throughInputGate } from "./scope.js";
 import { DurableObject, WorkerEntrypoint } from "./workers.js";
 
-/** Only the runtime calls these. */
+/** Only the runtime may call these methods. */
 const RESERVED = ["alarm", "webSocketMessage", "webSocketClose", "webSocketError", "connect", "dup"];
 
 export interface Endpoint {
   invoke: Invoke;
-  /** A request for a WebSocket. */
+  /** Sends a WebSocket upgrade request. */
   upgrade: (request: Request) => Promise<Response>;
 }
 
@@ -23,14 +24,19 @@ export type Deliver = <T>(event: (object: Handlers) => T | PromiseLike<T>) => Pr
 export async function callFetch(object: Handlers, request: Request): Promise<Response> {
   if (!object.fetch) throw new Error("Handler does not export a fetch() function.");
   const response = await object.fetch(request);
-  if (!(response instanceof Response) || response.type === "error")
+  if (!(response instanceof Response) || response.type === "error") {
     throw new TypeError("fetch() must return a Response.");
-  if (response.status === 101 && !isUpgrade(request))
+  }
+  if (response.status === 101 && !isUpgrade(request)) {
     throw new TypeError("fetch() returned a WebSocket, but the request did not ask for one.");
+  }
   return response;
 }
 
-/** The request is aborted when its response is cancelled. A body that nobody reads must not keep the session open. */
+/**
+ * Serves a request, and aborts it if its response is cancelled. An unread request body is cancelled, because it would
+ * keep the RPC session open.
+ */
 async function serveRequest(object: Handlers, sent: Request): Promise<Response> {
   const controller = new AbortController();
   const request = new Request(sent, { signal: controller.signal, body: sent.body });
@@ -38,6 +44,7 @@ async function serveRequest(object: Handlers, sent: Request): Promise<Response> 
     if (isCancelled) controller.abort();
     if (request.body?.locked === false) request.body.cancel().catch(() => undefined);
   };
+
   try {
     return observed(await callFetch(object, request), { end });
   } catch (error) {
@@ -49,18 +56,22 @@ async function serveRequest(object: Handlers, sent: Request): Promise<Response> 
 function dispatch(object: Handlers, path: string[], args: unknown[] | undefined): unknown {
   const [name = ""] = path;
   if (name === "fetch") return serveRequest(object, args?.[0] as Request);
-  if (!(object instanceof DurableObject || object instanceof WorkerEntrypoint))
+  if (!(object instanceof DurableObject || object instanceof WorkerEntrypoint)) {
     throw new TypeError("Only a class that extends DurableObject or WorkerEntrypoint can receive RPC calls.");
+  }
   if (RESERVED.includes(name)) throw new TypeError(`'${name}' is a reserved method and cannot be called over RPC.`);
   return access(object, path, args);
 }
 
-/** The called side of a session. */
+/** Creates the callee's side of an RPC session. */
 export function serve(deliver: Deliver, send: Sink["send"]): Session {
   return new Session(send, (path, args, finish) => deliver((object) => finish(dispatch(object, path, args))));
 }
 
-/** Calls within this process pass through a session too, so that they copy and refuse the same values. */
+/**
+ * Creates an endpoint in this process. Its calls also go through an RPC session, so that values are copied and rejected
+ * exactly as in remote calls.
+ */
 export function localEndpoint(deliver: Deliver): Endpoint {
   const caller: Session = new Session((packet) => queueMicrotask(() => callee.receive(packet)));
   const callee = serve(deliver, (packet) => queueMicrotask(() => caller.receive(packet as string)));
@@ -77,7 +88,7 @@ function fetchFrom(endpoint: Endpoint, request: Request): Promise<Response> {
   });
 }
 
-/** A stub with `fetch`, these members, and the endpoint's methods. */
+/** Returns a stub that has `fetch`, the given members, and the endpoint's methods. */
 export function fetcherOf(endpoint: Endpoint, members: object = {}): object {
   const fetch = async (input: Request | string | URL, init?: RequestInit) =>
     fetchFrom(endpoint, new Request(input, init));

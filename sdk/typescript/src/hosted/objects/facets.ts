@@ -1,4 +1,5 @@
-// `ctx.facets`: objects within an object, each with a database of its own. Their pages are rows in the instance's database.
+// Implements `ctx.facets`. A facet is a child object of a Durable Object with its own database, whose pages are stored
+// as rows in the instance's database.
 
 import { Database } from "../sql/database.js";
 import { PAGE_BYTES } from "../sql/page-file.js";
@@ -9,7 +10,7 @@ import type { DurableObjectId } from "./ids.js";
 
 const TABLE = "_cf_FACETS";
 
-/** What the entries of `ctx.exports` stand for. */
+/** The class and props that each entry of `ctx.exports` represents. */
 export const exportedClasses = new WeakMap<object, Pick<ActorOptions, "Class" | "props">>();
 
 interface StartupOptions {
@@ -86,22 +87,28 @@ export class Facets {
   #start(facet: Facet, name: string, options: StartupOptions): Actor {
     if (facet.failure) throw facet.failure.reason;
     const exported = exportedClasses.get(options.class);
-    if (!exported)
+    if (!exported) {
       throw new TypeError(
         "The `class` that you give to ctx.facets.get() must come from ctx.exports, as in { class: " +
           "ctx.exports.MyClass }.",
       );
+    }
+
     const { run } = this.#parent;
     const path = this.#pathOf(name);
     const database: Database = new Database("object", run.database.bytesMax, () => this.#save(facet.actor!));
+
     const pages = run.database.hasTable(TABLE)
       ? run.database.run<{ number: number; page: ArrayBuffer }>(
           `SELECT number, page FROM ${TABLE} WHERE path = ?`,
           path,
         )
       : [];
+
     for (const { number, page } of pages) database.file.loadPage(number, Buffer.from(page));
-    return (facet.actor = new Actor(run, { ...exported, id: options.id ?? this.#parent.options.id, database, path }));
+
+    facet.actor = new Actor(run, { ...exported, id: options.id ?? this.#parent.options.id, database, path });
+    return facet.actor;
   }
 
   #save(facet: Actor): void {
@@ -109,34 +116,42 @@ export class Facets {
       path,
       database: { file },
     } = facet.options;
+
     const savePages = (database: Database) => {
       database.createTable(
         TABLE,
         "(path TEXT NOT NULL, number INTEGER NOT NULL, page BLOB NOT NULL, PRIMARY KEY (path, number))",
       );
       database.run(`DELETE FROM ${TABLE} WHERE path = ? AND number >= ?`, path, file.bytes / PAGE_BYTES);
-      for (const [number, page] of file.takeChanges())
+
+      for (const [number, page] of file.takeChanges()) {
         database.run(
           `INSERT INTO ${TABLE} VALUES (?, ?, ?) ON CONFLICT DO UPDATE SET page = excluded.page`,
           path,
           number,
           page,
         );
+      }
     };
+
     try {
       this.#write(savePages);
     } catch (error) {
-      // The facet has committed what cannot be stored.
+      // The facet has committed changes that cannot be stored, so it must not continue.
       facet.abort(error);
       throw error;
     }
   }
 
-  /** After the instance's own transaction, if one is open: its rollback must not undo a facet's commit. */
+  /**
+   * Writes to the instance's database. If the instance has an open transaction, the write waits for its end, because a
+   * rollback must not undo a facet's commit.
+   */
   #write(change: (database: Database) => unknown): void {
     const { run } = this.#parent;
     const { database } = run;
     if (!database.isInTransaction) return void database.transaction(() => change(database));
+
     const release = run.holdOutput();
     database.afterTransaction(() => {
       try {

@@ -1,4 +1,4 @@
-// The globals that Workers have and Node lacks.
+// Installs the globals that Cloudflare Workers have and Node lacks.
 
 import { createHash, timingSafeEqual } from "node:crypto";
 import "urlpattern-polyfill";
@@ -31,13 +31,17 @@ export class IdentityTransformStream extends TransformStream<string | Uint8Array
   }
 }
 
-/** Workers do this work at once, and Node in a thread. */
+/**
+ * Cloudflare runs these operations synchronously, but Node runs them in a thread. They are wrapped, so that no other
+ * event reaches the object meanwhile.
+ */
 function installCrypto(): void {
   const { subtle } = crypto;
   for (const name of Object.keys(Object.getPrototypeOf(subtle) as object)) {
     const method = Reflect.get(subtle, name) as (...args: unknown[]) => Promise<unknown>;
     Reflect.set(subtle, name, (...args: unknown[]) => withGateClosed(method.apply(subtle, args)));
   }
+
   const nodeDigest = subtle.digest.bind(subtle);
   const digest: typeof nodeDigest = async (algorithm, data) => {
     const isMd5 = /^md5$/i.test(typeof algorithm === "string" ? algorithm : algorithm.name);
@@ -45,11 +49,12 @@ function installCrypto(): void {
       ? new Uint8Array(createHash("md5").update(toBuffer(data)).digest()).buffer
       : nodeDigest(algorithm, data);
   };
+
   Object.assign(subtle, { digest, timingSafeEqual });
 }
 
 export function installGlobals(): void {
-  // Programs count on it, as the SDK does for cron expressions.
+  // Cloudflare always runs in UTC, and programs rely on that. Its Agents SDK does so for cron expressions.
   process.env.TZ = "UTC";
   installMessages();
   Object.assign(globalThis, {
@@ -62,6 +67,7 @@ export function installGlobals(): void {
     WebSocketPair,
     WebSocketRequestResponsePair,
   });
+
   Object.defineProperty(globalThis, "navigator", {
     value: { userAgent: "Cloudflare-Workers", hardwareConcurrency: 1, language: "en" },
     configurable: true,

@@ -1,4 +1,5 @@
-// Opens a WebSocket through a tunnel. The first message each way is the request or the response; all others are the socket's.
+// Opens a WebSocket through a tunnel (a connection to another object by way of Muster). The first message in each
+// direction is the HTTP request or response, and all later messages belong to the socket.
 
 import { deserialize, serialize } from "../clone.js";
 import type { HeaderList } from "../frames.js";
@@ -15,6 +16,7 @@ export function openSocket({ url, method, headers }: Request, open: (receiver: S
     const { 0: webSocket, 1: far } = new WebSocketPair();
     const port = portOf(far);
     let isAnswered = false;
+
     const answer = (given: Answer) => {
       isAnswered = true;
       if (given instanceof Error) return reject(given);
@@ -22,6 +24,7 @@ export function openSocket({ url, method, headers }: Request, open: (receiver: S
         given.status === 101 ? new UpgradeResponse(null, { ...given, webSocket }) : new Response(given.body, given),
       );
     };
+
     const tunnel = open({
       send: (message) => (isAnswered ? port.send(message) : answer(deserialize(message as string) as Answer)),
       close(code, reason) {
@@ -30,6 +33,7 @@ export function openSocket({ url, method, headers }: Request, open: (receiver: S
         tunnel.close(code, reason);
       },
     });
+
     tunnel.send(JSON.stringify([url, { method, headers: [...headers] }]));
     port.listen(tunnel);
   });

@@ -1,7 +1,7 @@
 // The ids of Durable Objects.
 //
-// Muster knows an instance by its name, and `idFromString` must find it too. So an id is no hash: it has a checksum, a byte for
-// its kind, the name or random bytes, and padding up to 64 hex digits.
+// Muster identifies an instance by its name, and `idFromString` must be able to find that name. An id is therefore not
+// a hash. It consists of a checksum, a byte for its kind, the name or random bytes, and padding up to 64 hex digits.
 
 import { createHash, randomBytes } from "node:crypto";
 
@@ -35,7 +35,7 @@ export class DurableObjectId {
     this.#hex = hex;
   }
 
-  /** Keeps it from being stored as its fields. */
+  /** This tag stops the serializer from storing an id as a plain object. */
   get [Symbol.toStringTag](): string {
     return "DurableObjectId";
   }
@@ -58,17 +58,22 @@ export const uniqueId = (className: string): DurableObjectId =>
 export function parseId(className: string, text: string): DurableObjectId {
   const hex = String(text).toLowerCase();
   if (!/^([0-9a-f]{2}){32,}$/.test(hex)) throw new TypeError("Invalid Durable Object ID: must be 64 hex digits");
-  if (!hex.startsWith(checksum(className, hex.slice(CHECKSUM_DIGITS))))
+  if (!hex.startsWith(checksum(className, hex.slice(CHECKSUM_DIGITS)))) {
     throw new TypeError("Durable Object ID is not valid for this namespace.");
+  }
   return new DurableObjectId(hex);
 }
 
-/** The instance's name in Muster: the id's own if Muster takes it, and otherwise `#` and the id. */
+/**
+ * Returns the instance's name in Muster. That is the name in the id if Muster allows it, and otherwise `#` followed by
+ * the id.
+ */
 export function instanceName(id: DurableObjectId): string {
   const own = nameIn(id.toString());
   const name = own && !/^#|\p{Cc}/u.test(own) ? own : `#${id.toString()}`;
-  if (Buffer.byteLength(name) > NAME_BYTES_MAX)
+  if (Buffer.byteLength(name) > NAME_BYTES_MAX) {
     throw new RangeError(`The name of a Durable Object can have at most ${NAME_BYTES_MAX} bytes.`);
+  }
   return name;
 }
 

@@ -1,11 +1,16 @@
-// Lets events into an object one at a time, and during `blockConcurrencyWhile` only those that its callback has asked for.
+// Admits events into a Durable Object one at a time. During `blockConcurrencyWhile`, it admits only the events that the
+// callback itself has caused.
 //
-// Each event gets its own tick of the event loop. Storage answers within a tick, so no event comes between two storage calls.
+// Each event gets its own tick of the event loop. Storage calls finish within a tick, so no event can run between two
+// of them.
 
-/** Ticks that are scheduled at once, so that a burst is answered in one write. They are wasted if the gate closes. */
+/**
+ * How many ticks are scheduled at once, so that the replies to a burst of events go out in one write. The ticks are
+ * wasted if the gate closes.
+ */
 const TICKS_MAX = 64;
 
-/** One call of `blockConcurrencyWhile`. */
+/** A critical section, which is one call of `blockConcurrencyWhile`. */
 export interface Section {
   parent: Section | undefined;
 }
@@ -16,12 +21,12 @@ interface Waiting {
 }
 
 export class InputGate {
-  /** The sections that have begun and not ended, the innermost last. */
+  /** The open sections, innermost last. */
   #sections: Section[] = [];
   readonly #waitingSections: Waiting[] = [];
   readonly #waitingEvents: Waiting[] = [];
   #closures = 0;
-  /** Ticks of the event loop that are yet to come. */
+  /** How many ticks are scheduled and have not run yet. */
   #ticks = 0;
 
   wait(section: Section | undefined, run: () => void): void {
@@ -29,7 +34,7 @@ export class InputGate {
     this.#scheduleTicks();
   }
 
-  /** Resolves when the section has begun, which is before any other event. */
+  /** Resolves when the section has been entered. Sections take priority over waiting events. */
   begin(section: Section): Promise<void> {
     return new Promise((resolve) => {
       const run = () => {
@@ -46,7 +51,7 @@ export class InputGate {
     this.#scheduleTicks();
   }
 
-  /** Nothing passes until the returned function is called. */
+  /** Admits nothing until the returned function is called. */
   close(): () => void {
     this.#closures += 1;
     return () => {
@@ -61,12 +66,11 @@ export class InputGate {
   }
 
   #scheduleTicks(): void {
-    for (
-      ;
-      this.#ticks < Math.min(this.#waitingSections.length + this.#waitingEvents.length, TICKS_MAX);
-      this.#ticks += 1
-    )
+    const waitingCount = this.#waitingSections.length + this.#waitingEvents.length;
+    while (this.#ticks < Math.min(waitingCount, TICKS_MAX)) {
       setImmediate(this.#next);
+      this.#ticks += 1;
+    }
   }
 
   readonly #next = (): void => {
@@ -75,7 +79,9 @@ export class InputGate {
     for (const queue of [this.#waitingSections, this.#waitingEvents]) {
       const place = queue.findIndex(({ section }) => this.admits(section));
       if (place < 0) continue;
-      (place === 0 ? queue.shift() : queue.splice(place, 1)[0])?.run();
+
+      const entry = place === 0 ? queue.shift() : queue.splice(place, 1)[0];
+      entry?.run();
       return this.#scheduleTicks();
     }
   };

@@ -1,4 +1,4 @@
-// `Request`, `Response` and `fetch` as Workers have them.
+// Extends Node's `Request`, `Response` and `fetch` to behave as they do in Cloudflare Workers.
 
 import type { IncomingMessage } from "node:http";
 import { Readable } from "node:stream";
@@ -21,23 +21,26 @@ export class UpgradeResponse extends NodeResponse {
   declare readonly webSocket: WebSocket | null;
 
   constructor(body?: Body, init?: ResponseInit & { webSocket?: WebSocket | null; encodeBody?: string }) {
-    if (init?.webSocket && init.status !== 101)
+    if (init?.webSocket && init.status !== 101) {
       throw new RangeError("Responses with a WebSocket must have status code 101.");
+    }
+
     super(
       body === "" && STATUSES_WITHOUT_BODY.includes(init?.status ?? 200) ? null : body,
       init?.webSocket ? { headers: init.headers ?? [] } : init,
     );
     Object.defineProperty(this, "encodeBody", { value: init?.encodeBody ?? "automatic" });
-    if (init?.webSocket)
+    if (init?.webSocket) {
       Object.defineProperties(this, {
         webSocket: { value: init.webSocket },
         status: { value: 101 },
         ok: { value: false },
       });
+    }
   }
 }
 
-/** A request that takes a stream without the option `duplex`. */
+/** A request that accepts a stream as its body without the `duplex` option. */
 class StreamRequest extends NodeRequest {
   constructor(input: Request | string | URL, init?: RequestInit) {
     super(input, init?.body && !(init instanceof NodeRequest) ? { duplex: "half", ...init } : init);
@@ -59,11 +62,13 @@ function upgrade({ url, headers }: Request): Promise<Response> {
     headers.get("sec-websocket-protocol")?.split(/\s*,\s*/),
     Object.fromEntries(own),
   );
+
   return new Promise((resolve, reject) => {
     socket.on("error", reject);
     socket.on("upgrade", (response) =>
       resolve(new UpgradeResponse(null, { status: 101, headers: headersOf(response), webSocket })),
     );
+
     socket.on("unexpected-response", (_request, response) => {
       const status = response.statusCode!;
       response.on("close", () => socket.terminate());
@@ -82,19 +87,21 @@ interface Observer {
   end?: (isCancelled: boolean) => void;
 }
 
-/** The same response, with a body whose reading is observed. */
+/** Returns a copy of the response that calls the observer when its body is read and when it ends. */
 export function observed(response: Response, { read = (reading) => reading, end }: Observer): Response {
   const reader = (response.body as ReadableStream<Uint8Array> | null)?.getReader();
   if (!reader) {
     end?.(false);
     return response;
   }
+
   const pull = async (controller: ReadableStreamDefaultController) => {
     const { done, value } = await read(reader.read());
     if (!done) return controller.enqueue(value);
     controller.close();
     end?.(false);
   };
+
   const cancel = (reason: unknown) => {
     end?.(true);
     return reader.cancel(reason);
@@ -106,10 +113,13 @@ export function observed(response: Response, { read = (reading) => reading, end 
   return withFieldsOf(response, copy);
 }
 
-/** The constructor takes neither a URL nor every status that a server may send. */
+/**
+ * Copies the fields that the constructor cannot set. It accepts neither a URL nor every status that a server may send.
+ */
 function withFieldsOf(original: Response, copy: Response): Response {
-  for (const name of ["status", "statusText", "ok", "url", "redirected"] as const)
+  for (const name of ["status", "statusText", "ok", "url", "redirected"] as const) {
     Object.defineProperty(copy, name, { value: original[name] });
+  }
   return Object.defineProperty(copy, "clone", {
     value: () => withFieldsOf(original, NodeResponse.prototype.clone.call(copy)),
   });
@@ -136,6 +146,7 @@ export function installMessages(): void {
     function hasInstance(this: unknown, value: unknown): boolean {
       return Function.prototype[Symbol.hasInstance].call(this === Own ? Base : this, value);
     }
+
     Object.defineProperties(Own, { [Symbol.hasInstance]: { value: hasInstance }, name: { value: Base.name } });
     for (const name of ["arrayBuffer", "blob", "formData", "json", "text"]) {
       const read = Reflect.get(Base.prototype, name) as () => Promise<unknown>;
@@ -144,6 +155,7 @@ export function installMessages(): void {
       });
     }
   }
+
   Object.defineProperty(NodeResponse.prototype, "webSocket", { value: null });
   Object.assign(globalThis, { Request: StreamRequest, Response: UpgradeResponse, fetch: fetchThroughGates });
 }

@@ -1,4 +1,5 @@
-// The binding of a class of Durable Objects, and the tunnels by which its stubs reach them.
+// The `env` binding for a class of Durable Objects. Its stubs reach other instances through tunnels, which are
+// connections that Muster routes between hosts.
 
 import { checkSize } from "../encoding.js";
 import type { Sink, Tunnels } from "../tunnels.js";
@@ -15,10 +16,13 @@ const LINGER_MS = 250;
 export class DurableObjectNamespace {
   readonly #class: string;
   readonly #tunnels: () => Tunnels;
-  /** Sessions by caller, whose output gate they pass, and by the callee's name. One session keeps calls in their order. */
+  /**
+   * The RPC sessions, by caller and then by the callee's name. Each caller needs its own, because its calls wait for
+   * its own storage writes. A single session keeps the calls in order.
+   */
   readonly #sessions = new WeakMap<object, Map<string, Session>>();
 
-  /** @param className As Muster knows it. */
+  /** @param className The name under which Muster stores the class. */
   constructor(className: string, tunnels: () => Tunnels) {
     this.#class = className;
     this.#tunnels = tunnels;
@@ -38,11 +42,12 @@ export class DurableObjectNamespace {
   }
 
   jurisdiction(name?: string): this {
-    if (name)
+    if (name) {
       throw new Error(
         "Muster does not support jurisdictions (storing data in a chosen region). Remove the jurisdiction() " +
           "call or the `jurisdiction` option.",
       );
+    }
     return this;
   }
 
@@ -51,18 +56,21 @@ export class DurableObjectNamespace {
   }
 
   get(id: DurableObjectId): object {
-    if (!(id instanceof DurableObjectId))
+    if (!(id instanceof DurableObjectId)) {
       throw new TypeError("get() takes an id from idFromName(), idFromString() or newUniqueId().");
+    }
+
     const name = instanceName(this.idFromString(id.toString()));
     const endpoint: Endpoint = {
       invoke: (path, args) => (this.#own(name) ?? this.#session(name)).invoke(path, args),
       upgrade: (request) =>
         this.#own(name)?.upgrade(request) ?? openSocket(request, (receiver) => this.#open(name, "socket", receiver)),
     };
+
     return fetcherOf(endpoint, { id, name: id.name });
   }
 
-  /** The instance in which the calling code runs, if that is the one meant. */
+  /** Returns a local endpoint if the calling code runs in the instance with this name. */
   #own(name: string): Endpoint | undefined {
     const { run } = currentScope();
     run?.signal.throwIfAborted();
@@ -83,12 +91,14 @@ export class DurableObjectNamespace {
     const session = new Session((packet) =>
       tunnel.send(checkSize("The RPC message", packet, this.#tunnels().messageBytesMax)),
     );
+
     const close = (code: number, reason: string) => {
       if (sessions.get(name) !== session) return;
       sessions.delete(name);
       session.end(disconnected(code, reason));
       tunnel.close(code, reason);
     };
+
     const tunnel: Sink = this.#open(name, "rpc", { send: (packet) => session.receive(packet as string), close });
     const linger = setTimeout(() => session.isIdle && close(1000, ""), LINGER_MS);
     session.onIdle = () => linger.refresh();

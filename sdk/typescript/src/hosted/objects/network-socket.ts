@@ -1,4 +1,5 @@
-// Couples one end of a pair to a real WebSocket: a client's at the host's own port, or one that the program opens.
+// Connects one end of a `WebSocketPair` to a real WebSocket, which is either a client's on the host's own port or one
+// that the program opens.
 
 import NetworkSocket from "ws";
 import { isCloseCode, REASON_BYTES_MAX } from "../connection.js";
@@ -6,9 +7,9 @@ import type { Sink } from "../tunnels.js";
 import type { Port } from "./port.js";
 import { currentScope, throughOutputGate } from "./scope.js";
 
-/** A program cannot wait for a slow reader, so that is closed. */
+/** A socket with more unsent data than this is closed, because a program has no way to wait for a slow reader. */
 const UNREAD_BYTES_MAX = 64 * 1024 * 1024;
-/** Proxies close a silent connection after a minute, and only a write finds a dead peer. */
+/** Proxies close a silent connection after a minute, and only a write can detect a dead peer. */
 const PING_EVERY_MS = 25_000;
 
 function sinkOf(socket: NetworkSocket): Sink {
@@ -34,6 +35,7 @@ export function couple(port: Port, socket: NetworkSocket): void {
   const sink = throughOutputGate(sinkOf(socket), currentScope().run);
   port.listen(sink);
   const pings = setInterval(() => socket.readyState === socket.OPEN && socket.ping(), PING_EVERY_MS);
+
   socket.on("message", (data: Buffer, isBinary) => {
     try {
       const taken = port.send(isBinary ? new Uint8Array(data).buffer : data.toString());
@@ -45,7 +47,8 @@ export function couple(port: Port, socket: NetworkSocket): void {
       socket.close(1009, "the message is too large");
     }
   });
-  // A close follows.
+
+  // An error is always followed by a close event, which is handled below.
   socket.on("error", () => undefined);
   socket.on("close", (code, reason) => {
     clearInterval(pings);

@@ -1,5 +1,5 @@
-// The run of an instance of a project. What clients send it goes to the project's default export; only a stub reaches the
-// Durable Object, which is constructed at that moment.
+// A running instance of a Cloudflare project's class. Requests from clients go to the project's default export. The
+// Durable Object itself is constructed only when a call through a stub or an alarm reaches it.
 
 import { setMaxListeners } from "node:events";
 import type { Frame, InstanceEvent, ListedConnection } from "../frames.js";
@@ -14,13 +14,16 @@ import { type Deliver, localEndpoint } from "./endpoint.js";
 import { idOfInstance } from "./ids.js";
 import { enter } from "./scope.js";
 
-/** How long a timer or a request that nobody awaits keeps a silent instance awake. */
+/** How long a pending timer or an unawaited request keeps an otherwise idle instance in memory. */
 const BACKGROUND_MS_MAX = 15 * 60_000;
 
 export interface ObjectOptions {
-  /** None for a binding that is named otherwise than its class: clients use that name, and nothing is stored under it. */
+  /**
+   * Undefined for a binding whose name differs from its class's. Clients connect to that name, but nothing is stored
+   * under it.
+   */
   Class: ObjectClass | undefined;
-  /** The default export. */
+  /** The `fetch` handler of the project's default export. */
   fetch: (request: Request) => Promise<Response>;
   sleepAfterMs: number | undefined;
 }
@@ -35,7 +38,7 @@ export class ObjectRun extends Run {
   readonly #alarm = new Alarm(this);
   #actor: Actor | undefined;
   #background = 0;
-  /** Events up to this number hold no slot of the instance any more. */
+  /** The events up to this number no longer count against Muster's limit on an instance's concurrent events. */
   #unslotted = 0;
 
   constructor(services: Services, options: ObjectOptions, start: Frame<"start">) {
@@ -52,8 +55,9 @@ export class ObjectRun extends Run {
     if (this.#actor && !this.#actor.signal.aborted) return this.#actor;
     const { Class } = this.#options;
     if (!Class) throw new Error(`This host has no class ${this.className}`);
+
     const id = idOfInstance(this.className, this.name);
-    return (this.#actor = new Actor(this, {
+    this.#actor = new Actor(this, {
       Class,
       id,
       database: this.database,
@@ -61,7 +65,9 @@ export class ObjectRun extends Run {
       alarm: this.#alarm,
       sockets: this.sockets,
       onAbort: () => this.#undoTick(),
-    }));
+    });
+
+    return this.#actor;
   }
 
   #undoTick(): void {
@@ -70,7 +76,7 @@ export class ObjectRun extends Run {
     this.#alarm.updateSoon();
   }
 
-  /** Until the returned function is called, once. */
+  /** Keeps the instance in memory for longer. The caller must call the returned function exactly once. */
   delaySleep(): () => void {
     this.#background += 1;
     return () => void (this.#background -= 1);
@@ -82,7 +88,10 @@ export class ObjectRun extends Run {
     return enter({ run: this }, () => this.#options.fetch(request));
   }
 
-  /** A Durable Object has no limit on handlers that wait, and they may wait for the next event. An empty part frees a slot. */
+  /**
+   * Also sends an empty part for each open event, which stops it from counting against Muster's limit on concurrent
+   * events. A Durable Object may have any number of waiting handlers, and they may be waiting for the next event.
+   */
   override checkIdle(now: number): void {
     for (const [n, reply] of this.replies) {
       if (n <= this.#unslotted) continue;

@@ -1,4 +1,4 @@
-// What `ctx.storage` has only in a Durable Object: the alarm, and transactions that may wait.
+// The parts of `ctx.storage` that only a Durable Object has: the alarm and asynchronous transactions.
 
 import { promised, Storage } from "../storage.js";
 import type { Actor } from "./actor.js";
@@ -28,12 +28,14 @@ export class ObjectStorage extends Storage {
         if (isOpen && !signal.aborted) database.rollBack();
         isOpen = false;
       };
+
       const whileOpen =
         (name: (typeof TRANSACTION_METHODS)[number]) =>
         (...args: unknown[]) =>
           isOpen
             ? (this[name] as (...args: unknown[]) => unknown)(...args)
             : Promise.reject(new Error(`Cannot ${name}() on a transaction that has ended`));
+
       database.begin();
       try {
         const methods = Object.fromEntries(TRANSACTION_METHODS.map((name) => [name, whileOpen(name)]));
@@ -59,7 +61,10 @@ export class ObjectStorage extends Storage {
     });
   }
 
-  /** As at any call of the storage, no event comes between. The SDK's recovery of a chat would otherwise store an answer's beginning twice. */
+  /**
+   * As with any storage call, no other event runs meanwhile. Otherwise the chat recovery of Cloudflare's Agents SDK
+   * would store the start of an answer twice.
+   */
   async sync(): Promise<void> {
     await withGateClosed(Promise.resolve(this.#actor.run.sync()));
   }
@@ -72,11 +77,13 @@ export class ObjectStorage extends Storage {
     return promised(() => {
       const { options, signal } = this.#actor;
       signal.throwIfAborted();
-      if (!options.alarm)
+      if (!options.alarm) {
         throw new Error(
           "A facet (a child object created with ctx.facets.get()) cannot set an alarm. Call setAlarm() in the " +
             "top-level Durable Object instead.",
         );
+      }
+
       if (!(new Date(Number(time)).getTime() > 0)) throw new TypeError("setAlarm() needs a valid time after 1970.");
       options.alarm.set(Math.max(Math.floor(Number(time)), Date.now()));
     });

@@ -1,6 +1,7 @@
-// `cloudflare:email`, `cloudflare:workflows` and `cloudflare:sockets`. Libraries import them whether or not a program uses them.
+// Minimal versions of `cloudflare:email`, `cloudflare:workflows` and `cloudflare:sockets`. Libraries import these
+// modules even if a program does not use them.
 
-/** For a `send_email` binding of the user's own. */
+/** Only useful with a `send_email` binding that the user supplies. */
 export class EmailMessage {
   constructor(
     readonly from: string,

@@ -1,8 +1,9 @@
-// One end of a pair of WebSockets, below the interface that programs see.
+// One end of a `WebSocketPair`. It passes messages to its peer, and underlies the `WebSocket` objects that programs
+// see.
 
 import type { Message, Sink } from "../tunnels.js";
 
-/** What Muster keeps of a socket while its object sleeps. */
+/** The data that Muster stores for a socket while its Durable Object is not in memory. */
 export interface SavedSocket {
   /** Set by `acceptWebSocket`. */
   tags?: string[];
@@ -17,7 +18,7 @@ export class Port implements Sink {
   onSave: ((saved: SavedSocket) => void) | undefined;
   hasSentClose = false;
   #receiver: Sink | undefined;
-  /** What has come before anybody listens. */
+  /** The events that arrived before a receiver was set. */
   readonly #early: ((receiver: Sink) => unknown)[] = [];
 
   constructor(peer?: Port) {
@@ -29,11 +30,12 @@ export class Port implements Sink {
   }
 
   listen(receiver: Sink): void {
-    if (this.#receiver)
+    if (this.#receiver) {
       throw new TypeError(
         "This WebSocket was already accepted or returned in a Response, so it cannot be accepted or returned " +
           "again.",
       );
+    }
     this.#receiver = receiver;
     for (const event of this.#early.splice(0)) event(receiver);
   }
@@ -55,6 +57,8 @@ export class Port implements Sink {
   }
 
   #receive(event: (receiver: Sink) => unknown): unknown {
-    return this.#receiver ? event(this.#receiver) : void this.#early.push(event);
+    if (this.#receiver) return event(this.#receiver);
+    this.#early.push(event);
+    return undefined;
   }
 }

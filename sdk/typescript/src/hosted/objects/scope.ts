@@ -1,4 +1,6 @@
-// What the running code of a project belongs to, and how its input and output pass that object's gates.
+// Tracks the Durable Object for which the current async code runs, and passes its input and output through that
+// object's gates. The input gate admits events one at a time. The output gate holds messages back until earlier storage
+// writes are durable.
 
 import { AsyncLocalStorage } from "node:async_hooks";
 import { RESTART, RESTART_REASON, type Sink } from "../tunnels.js";
@@ -6,7 +8,7 @@ import type { Actor } from "./actor.js";
 import type { Section } from "./input-gate.js";
 import type { ObjectRun } from "./object-run.js";
 
-/** The default export has no actor, and on the host's own port no run either. */
+/** `actor` is absent in the project's default export. `run` is also absent for a request to the host's own port. */
 export interface Scope {
   run?: ObjectRun;
   actor?: Actor;
@@ -16,7 +18,7 @@ export interface Scope {
 export const scopes = new AsyncLocalStorage<Scope>();
 export const currentScope = (): Scope => scopes.getStore() ?? {};
 
-/** An event must not see what the program's own AsyncLocalStorage holds for the code that caused it. */
+/** An event must not inherit the program's own AsyncLocalStorage values from the code that caused it. */
 const withoutContext = AsyncLocalStorage.snapshot();
 
 export const enter = <T>(scope: Scope, work: () => T): T => withoutContext(() => scopes.run(scope, work));
@@ -26,7 +28,7 @@ export function deliver<T>(scope: Scope, work: () => T | PromiseLike<T>): Promis
   return scope.actor?.deliver(work, scope.section) ?? Promise.resolve().then(() => enter(scope, work));
 }
 
-/** Settles like `input` once the object may take it, and never if that has ended. */
+/** Settles like `input`, but only once the input gate admits it. It never settles if the object has been aborted. */
 export function throughInputGate<T>(input: Promise<T>): Promise<T> {
   const { actor, section } = currentScope();
   if (!actor) return input;
@@ -35,22 +37,29 @@ export function throughInputGate<T>(input: Promise<T>): Promise<T> {
     .finally(() => new Promise<void>((resolve) => actor.gate.wait(section, resolve)));
 }
 
-/** No event is let in until `work` has settled. */
+/** Admits no event until `work` has settled. */
 export function withGateClosed<T>(work: Promise<T>): Promise<T> {
   return work.finally(currentScope().actor?.gate.close());
 }
 
-/** Holds messages back until the writes before them are stored, and closes with the run. */
+/**
+ * Wraps a sink, so that messages wait until earlier storage writes are durable. The sink is closed when the instance
+ * stops.
+ */
 export function throughOutputGate(sink: Sink, run: ObjectRun | undefined): Sink {
   if (!run) return sink;
   const abort = () => sink.close(RESTART, RESTART_REASON);
   let last: Promise<unknown> | undefined;
+
   const inOrder = (output: () => unknown): unknown => {
     const stored = run.sync();
     if (!stored && !last) return output();
-    const sent = (last = Promise.all([last, stored]).then(output).catch(abort));
+
+    const sent = Promise.all([last, stored]).then(output).catch(abort);
+    last = sent;
     return sent.then(() => last === sent && (last = undefined));
   };
+
   run.signal.addEventListener("abort", abort);
   return {
     send: (message) => inOrder(() => sink.send(message)),
@@ -61,7 +70,7 @@ export function throughOutputGate(sink: Sink, run: ObjectRun | undefined): Sink 
   };
 }
 
-/** What `waitUntil` was given outside any instance. */
+/** The promises that were passed to `waitUntil` outside any instance. */
 export const unfinishedWork = new Set<Promise<unknown>>();
 
 export function waitUntil(work: Promise<unknown>): void {

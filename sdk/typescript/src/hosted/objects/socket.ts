@@ -1,4 +1,4 @@
-// `WebSocket` and `WebSocketPair` as Workers have them.
+// Implements `WebSocket` and `WebSocketPair` as they behave in Cloudflare Workers.
 
 import { deserializeData, serializeData } from "../clone.js";
 import { REASON_BYTES_MAX } from "../connection.js";
@@ -9,7 +9,7 @@ import { dial } from "./network-socket.js";
 import { Port } from "./port.js";
 import { currentScope, deliver, type Scope } from "./scope.js";
 
-/** Twice the platform's, as text takes more room than its binary form. */
+/** Twice Cloudflare's limit, because the text encoding is larger than Cloudflare's binary one. */
 const ATTACHMENT_BYTES_MAX = 32 * 1024;
 export const NO_STATUS = 1005;
 export const ABNORMAL = 1006;
@@ -18,8 +18,9 @@ const ports = new WeakMap<WebSocket, Port>();
 
 export function portOf(socket: WebSocket): Port {
   const port = ports.get(socket);
-  if (!port)
+  if (!port) {
     throw new TypeError("This is not a WebSocket. Pass one of the two sockets that `new WebSocketPair()` creates.");
+  }
   return port;
 }
 
@@ -49,12 +50,14 @@ export class WebSocket extends EventTarget {
     super();
     ports.set(this, to instanceof Port ? to : new Port());
     if (to instanceof Port) return;
+
     const scope = currentScope();
     const socket = dial(portOf(this).peer, to, protocols);
     this.url = socket.url;
     this.#isConnecting = true;
     this.accept();
     socket.on("error", (error) => void this.#emit(scope, new ErrorEvent("error", { message: error.message, error })));
+
     socket.on("open", () => {
       this.#isConnecting = false;
       this.protocol = socket.protocol;
@@ -68,12 +71,17 @@ export class WebSocket extends EventTarget {
     return closes === 0 && this.#isConnecting ? 0 : 1 + closes;
   }
 
-  /** The socket's events then go to its listeners, so its Durable Object stays in memory. */
+  /**
+   * Starts delivering events to the socket's listeners. The Durable Object then stays in memory until the socket
+   * closes.
+   */
   accept({ allowHalfOpen = false } = {}): void {
     const port = portOf(this);
-    if (port.saved.tags)
+    if (port.saved.tags) {
       throw new TypeError("Can't accept() WebSocket after enabling hibernation with ctx.acceptWebSocket().");
+    }
     if (port.hasReceiver) return;
+
     const scope = currentScope();
     const signal = (scope.actor ?? scope.run)?.signal;
     const release = scope.run?.keepAlive();
@@ -82,6 +90,7 @@ export class WebSocket extends EventTarget {
       port.close(RESTART, RESTART_REASON);
     };
     signal?.addEventListener("abort", abort);
+
     port.listen({
       send: (data) =>
         this.#emit(
@@ -120,11 +129,16 @@ export class WebSocket extends EventTarget {
     const isReserved =
       code !== undefined &&
       (!Number.isInteger(code) || code < 1000 || code > 4999 || [1004, NO_STATUS, ABNORMAL, 1015].includes(code));
-    // Handlers commonly answer a close with the code that they got.
-    if (isReserved && !port.peer.hasSentClose)
+
+    // A reserved code is allowed in response to the peer's close, because handlers often echo the code that they
+    // received.
+    if (isReserved && !port.peer.hasSentClose) {
       throw new DOMException(`Invalid WebSocket close code: ${code}.`, "InvalidAccessError");
-    if (Buffer.byteLength(String(reason)) > REASON_BYTES_MAX)
+    }
+    if (Buffer.byteLength(String(reason)) > REASON_BYTES_MAX) {
       throw new DOMException(`A close reason can have at most ${REASON_BYTES_MAX} bytes.`, "SyntaxError");
+    }
+
     this.#wasClosedByCode = true;
     port.close(code ?? NO_STATUS, String(reason));
   }
@@ -151,8 +165,9 @@ export class WebSocket extends EventTarget {
 }
 
 for (const [state, name] of ["CONNECTING", "OPEN", "CLOSING", "CLOSED"].entries()) {
-  for (const owner of [WebSocket, WebSocket.prototype])
+  for (const owner of [WebSocket, WebSocket.prototype]) {
     Object.assign(owner, { [name]: state, [`READY_STATE_${name}`]: state });
+  }
 }
 
 export class WebSocketPair {

@@ -1,4 +1,4 @@
-// `this.ctx` of a Durable Object.
+// Implements `this.ctx` of a Durable Object.
 
 import type { Actor } from "./actor.js";
 import { Facets } from "./facets.js";
@@ -28,7 +28,7 @@ export class DurableObjectState {
     scopes.run({ run: this.#actor.run, actor: this.#actor }, waitUntil, work);
   }
 
-  /** If `work` throws, the object is reset, and the code that waits for it does not go on. */
+  /** If `work` throws, the object is reset and the returned promise never settles. */
   blockConcurrencyWhile<T>(work: () => T | PromiseLike<T>): Promise<T> {
     return new Promise(
       (resolve) => void this.#actor.block(work).then(resolve, (error: unknown) => this.#actor.abort(error)),

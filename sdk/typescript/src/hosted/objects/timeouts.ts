@@ -1,4 +1,5 @@
-// The timers of a project's code. Those of a Durable Object pass its gate, delay its sleep, and end with it.
+// Implements `setTimeout` and `setInterval` for a Cloudflare project's code. A Durable Object's timers pass through its
+// input gate, keep it in memory, and are cleared when it is aborted.
 //
 // They are injected into the bundle and not made global, since Node's own modules set timers that outlive any object.
 
@@ -8,13 +9,14 @@ import { currentScope } from "./scope.js";
 
 type Callback = (...args: unknown[]) => void;
 
-/** What ends each timer of an object, by its number. */
+/** The function that stops each timer of a Durable Object, by the timer's id. */
 const stops = new Map<number, () => void>();
 
 function start(repeats: boolean, callback: Callback, ms: number | undefined, args: unknown[]): NodeJS.Timeout {
   const set = repeats ? timers.setInterval : timers.setTimeout;
   const { actor, section } = currentScope();
   if (!actor) return set(callback, ms, ...args);
+
   const fire = AsyncResource.bind(() => {
     if (!stops.has(number)) return;
     if (!repeats) stop();
@@ -24,19 +26,23 @@ function start(repeats: boolean, callback: Callback, ms: number | undefined, arg
       if (error !== actor.signal.reason) actor.run.log(error);
     }
   });
+
   const timer = set(() => actor.gate.wait(section, fire), ms);
   const number = Number(timer);
   const release = actor.run.delaySleep();
+
   const stop = () => {
     timers.clearTimeout(timer);
     stops.delete(number);
     actor.signal.removeEventListener("abort", stop);
     release();
   };
+
   stops.set(number, stop);
   actor.signal.addEventListener("abort", stop);
   if (actor.signal.aborted) stop();
-  // Programs for Workers take it for a number.
+
+  // Programs written for Cloudflare expect a timer to be a number.
   return Object.assign(timer, { toJSON: () => number });
 }
 

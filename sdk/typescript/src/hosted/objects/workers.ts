@@ -1,11 +1,11 @@
-// The module `cloudflare:workers`.
+// Implements the module `cloudflare:workers`.
 
 import { scopes as agentScopes } from "../context.js";
 import { waitUntil as waitInProject } from "./scope.js";
 
 export { RpcPromise, RpcPromise as RpcProperty, RpcStub, RpcTarget, ServiceStub } from "./rpc/stub.js";
 
-/** The command fills these two. */
+/** The `muster-agents` command fills in `env` and `exports` at startup. */
 export const env: Record<string, unknown> = {};
 export const exports: Record<string, unknown> = {};
 
@@ -26,5 +26,5 @@ export class DurableObject extends Entrypoint {}
 
 export class WorkerEntrypoint extends Entrypoint {}
 
-/** Libraries extend it as they load. Nothing runs a workflow. */
+/** This class exists only because libraries extend it when they load. Muster does not run workflows. */
 export class WorkflowEntrypoint extends Entrypoint {}

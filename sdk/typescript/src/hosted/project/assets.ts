@@ -1,4 +1,4 @@
-// A project's static files, and which requests they answer in place of its code.
+// Serves a Cloudflare project's static files, and decides which requests they answer instead of the project's code.
 
 import { createReadStream, existsSync, readdirSync, type Stats, statSync } from "node:fs";
 import path from "node:path";
@@ -9,10 +9,10 @@ import { readText } from "../../client/env-file.js";
 import { warn } from "./bindings.js";
 import { type AssetsConfig, type Config, readConfig } from "./config.js";
 
-/** Also where the folder of assets is the project's own. */
+/** These files are never served, which matters if the assets folder is the project's root. */
 const NEVER_SERVED = ["/.assetsignore", "/_headers", "/_redirects", ".env*", ".dev.vars*", ".git", ".muster"];
 
-/** A Vite project's pages are what its last build has written. */
+/** Finds the assets folder. For a Vite project, that is the output of its last build. */
 function findFolder({ folder, assets }: Config): string | undefined {
   const pointer = path.join(folder, ".wrangler/deploy/config.json");
   const built =
@@ -22,6 +22,7 @@ function findFolder({ folder, assets }: Config): string | undefined {
     const { folder: output, assets: { directory } = {} } = readConfig(built);
     if (directory) return path.resolve(output, directory);
   }
+
   if (
     existsSync(path.join(folder, "index.html")) &&
     readdirSync(folder).some((name) => name.startsWith("vite.config."))
@@ -30,12 +31,13 @@ function findFolder({ folder, assets }: Config): string | undefined {
     if (existsSync(client)) return client;
     warn("the project's pages are not built: run `npx vite build`, and start again");
   }
+
   return assets?.directory === undefined ? undefined : path.resolve(folder, assets.directory);
 }
 
 const patternOf = (glob: string) => new RegExp(`^${glob.replaceAll(/[^\w*]/g, "\\$&").replaceAll("*", ".*")}$`, "s");
 
-/** `undefined` for a path that no file can have. */
+/** Returns the request's decoded path, or `undefined` if it cannot be the path of a file. */
 function decodedPath(request: Request): string | undefined {
   try {
     const decoded = decodeURIComponent(new URL(request.url).pathname);
@@ -51,22 +53,28 @@ export class Assets {
   readonly #ignored = ignore({ allowRelativePaths: true });
 
   constructor(config: Config) {
-    const folder = (this.#folder = findFolder(config));
+    const folder = findFolder(config);
+    this.#folder = folder;
     this.#config = config.assets ?? {};
     if (folder === undefined) return;
-    if (!existsSync(folder))
+
+    if (!existsSync(folder)) {
       warn(
         `the assets folder ${folder} does not exist: build the assets, or correct \`assets.directory\` in the ` +
           "Wrangler configuration",
       );
+    }
+
     if (existsSync(path.join(folder, ".assetsignore"))) this.#ignored.add(readText(path.join(folder, ".assetsignore")));
     this.#ignored.add(NEVER_SERVED);
-    for (const name of ["_headers", "_redirects"])
-      if (existsSync(path.join(folder, name)))
+    for (const name of ["_headers", "_redirects"]) {
+      if (existsSync(path.join(folder, name))) {
         warn(`the file ${name} in the assets folder is not supported, so Muster ignores the file`);
+      }
+    }
   }
 
-  /** Whether the request goes here, and not to the default export. */
+  /** Whether the request is for a static file, and not for the project's default export. */
   takes(request: Request): boolean {
     const { run_worker_first: workerFirst, not_found_handling: notFound = "none" } = this.#config;
     const pathname = decodedPath(request);
@@ -75,6 +83,7 @@ export class Assets {
       if (workerFirst.some((glob) => glob.startsWith("!") && patternOf(glob.slice(1)).test(pathname))) return true;
       if (workerFirst.some((glob) => patternOf(glob).test(pathname))) return false;
     }
+
     const wantsPage = Array.isArray(workerFirst) || request.headers.get("sec-fetch-mode") === "navigate";
     return (
       this.#find(pathname) !== undefined || (wantsPage && notFound !== "none" && this.#fallback(pathname) !== undefined)
@@ -87,21 +96,21 @@ export class Assets {
     const file = found ?? (pathname && this.#fallback(pathname));
     if (!file) return new Response(null, { status: 404 });
     if (!["GET", "HEAD"].includes(request.method)) return new Response(null, { status: 405 });
+
     if (found && this.#canonical(found) !== pathname) {
       const location =
         this.#canonical(found).split("/").map(encodeURIComponent).join("/") + new URL(request.url).search;
       return new Response(null, { status: 307, headers: { location } });
     }
+
     return this.#serve(request, file, !found && file.endsWith("/404.html") ? 404 : 200);
   }
 
   #stat(file: string): Stats | undefined {
     try {
-      const stats =
-        this.#folder === undefined || this.#ignored.ignores(file.slice(1))
-          ? undefined
-          : statSync(path.join(this.#folder, file));
-      return stats?.isFile() ? stats : undefined;
+      if (this.#folder === undefined || this.#ignored.ignores(file.slice(1))) return undefined;
+      const stats = statSync(path.join(this.#folder, file));
+      return stats.isFile() ? stats : undefined;
     } catch {
       return undefined;
     }
@@ -113,7 +122,7 @@ export class Assets {
     return [pathname, ...(bare === pathname ? pages : pages.reverse())].find((file) => this.#stat(file));
   }
 
-  /** The one path under which a file is served. */
+  /** Returns the canonical URL path of a file. Its other paths redirect there. */
   #canonical(file: string): string {
     const { html_handling: handling = "auto-trailing-slash" } = this.#config;
     if (handling === "none" || !file.endsWith(".html")) return file;
@@ -133,13 +142,17 @@ export class Assets {
     const { size, mtimeMs } = this.#stat(file)!;
     const type = lookup(file) ?? "application/octet-stream";
     const etag = `W/"${size}-${mtimeMs}"`;
+
     const headers = {
       etag,
       "content-type": type.startsWith("text/") ? `${type}; charset=utf-8` : type,
       "cache-control": "public, max-age=0, must-revalidate",
     };
-    if (status === 200 && request.headers.get("if-none-match") === etag)
+
+    if (status === 200 && request.headers.get("if-none-match") === etag) {
       return new Response(null, { status: 304, headers });
+    }
+
     const body =
       request.method === "HEAD"
         ? null

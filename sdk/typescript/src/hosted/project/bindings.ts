@@ -1,4 +1,5 @@
-// A project's variables, and the bindings that its user supplies or that nobody does.
+// Fills a Cloudflare project's `env` with its variables and with the bindings that the user supplies, and reports
+// missing bindings.
 
 import { existsSync } from "node:fs";
 import path from "node:path";
@@ -8,10 +9,10 @@ import { env } from "../objects/workers.js";
 import { type Config, readSecrets } from "./config.js";
 
 const OWN_FILE = "muster.bindings.mjs";
-/** Their entries have a `name`; those of other kinds have a `binding`. */
+/** The entries of these configuration sections have a `name` field. Other sections use `binding`. */
 const KINDS_WITH_NAME = ["durable_objects", "send_email", "ratelimits", "unsafe", "logfwdr"];
 
-/** The configuration's keys that are read, or that concern only Cloudflare's own deployment. */
+/** The configuration keys that Muster reads, or can ignore because they concern only deployment on Cloudflare. */
 const ACCEPTED_KEYS = new Set([
   "folder",
   "main",
@@ -50,7 +51,9 @@ const ACCEPTED_KEYS = new Set([
 
 export const warn = (text: string): void => console.error(`muster-agents: ${text}`);
 
-/** The files of secrets go before `vars`, and those before the process's environment. */
+/**
+ * Adds the variables. Secrets files take precedence over `vars`, which takes precedence over the process's environment.
+ */
 export function addVariables(config: Config, environment: string | undefined): void {
   const configured = { ...config.vars, ...readSecrets(config.folder, environment) };
   for (const [name, value] of Object.entries({ ...process.env, ...configured })) {
@@ -60,7 +63,10 @@ export function addVariables(config: Config, environment: string | undefined): v
   }
 }
 
-/** The default export of the user's file is an object of bindings, or a function of `env` that gives one. */
+/**
+ * Adds the user's bindings. Their file's default export is an object of bindings, or a function of `env` that returns
+ * one.
+ */
 export async function addOwnBindings(config: Config, given: string | undefined): Promise<void> {
   const file = given ?? path.join(config.folder, OWN_FILE);
   if (given === undefined && !existsSync(file)) return;
@@ -68,16 +74,16 @@ export async function addOwnBindings(config: Config, given: string | undefined):
     default?: object | ((env: object) => unknown);
   };
   const bindings: unknown = typeof exported === "function" ? await exported(env) : exported;
-  if (!isPlain(bindings))
+  if (!isPlain(bindings)) {
     throw new Error(`${file} must have a default export that contains your bindings, such as { AI: … }`);
+  }
   Object.assign(env, bindings);
 }
 
 function namesIn(section: unknown, field: string): string[] {
   if (isPlain(section) && typeof section[field] === "string") return [section[field]];
-  return isPlain(section) || Array.isArray(section)
-    ? Object.values(section).flatMap((inner) => namesIn(inner, field))
-    : [];
+  if (!isPlain(section) && !Array.isArray(section)) return [];
+  return Object.values(section).flatMap((inner) => namesIn(inner, field));
 }
 
 const isEmpty = (section: unknown): boolean =>
@@ -88,6 +94,7 @@ function unavailable(problem: string): object {
   const refuse = () => {
     throw new Error(problem);
   };
+
   return new Proxy(
     {},
     {
@@ -99,12 +106,14 @@ function unavailable(problem: string): object {
   );
 }
 
-/** Names all that the configuration asks for and `env` lacks. */
+/** Warns about everything in the configuration that Muster does not provide. */
 export function reportMissing(config: Config): void {
   for (const [kind, section] of Object.entries(config).filter(([key]) => !["vars", "define", "alias"].includes(key))) {
     const names = namesIn(section, KINDS_WITH_NAME.includes(kind) ? "name" : "binding");
-    if (names.length === 0 && !ACCEPTED_KEYS.has(kind) && !isEmpty(section))
+    if (names.length === 0 && !ACCEPTED_KEYS.has(kind) && !isEmpty(section)) {
       warn(`"${kind}" in the configuration is not used by Muster`);
+    }
+
     for (const name of names) {
       if (env[name] !== undefined && typeof env[name] !== "string") continue;
       const problem =
@@ -114,18 +123,28 @@ export function reportMissing(config: Config): void {
       env[name] = unavailable(problem);
     }
   }
-  for (const name of config.secrets?.required ?? [])
+
+  for (const name of config.secrets?.required ?? []) {
     if (env[name] === undefined) warn(`the secret ${name} is not set: put it into .dev.vars or the environment`);
-  if (config.migrations?.some((migration) => migration.transferred_classes))
+  }
+
+  if (config.migrations?.some((migration) => migration.transferred_classes)) {
     warn("Muster ignores `transferred_classes` in the configuration. No data is moved from one class to another");
-  for (const [name, { renamed_to: to }] of Object.entries(config.exports ?? {}))
-    if (to)
+  }
+
+  for (const [name, { renamed_to: to }] of Object.entries(config.exports ?? {})) {
+    if (to) {
       warn(
         `the class ${name} was renamed to ${to}: keep ${name} in "exports" of your Wrangler ` +
           "configuration, next to the new name. Muster needs the old name to find the existing data",
       );
-  if (config.triggers?.crons?.length)
+    }
+  }
+
+  if (config.triggers?.crons?.length) {
     warn("triggers.crons do not run on Muster: use an agent's schedule() or a Durable Object alarm");
-  if (config.queues?.consumers?.length)
+  }
+  if (config.queues?.consumers?.length) {
     warn("queues.consumers do not run on Muster, so the project's queue() handler is never called");
+  }
 }

@@ -1,4 +1,5 @@
-// Bundles and loads a project's code as wrangler would, with its own packages and this library's `cloudflare:` modules.
+// Bundles and loads a Cloudflare project's code as Wrangler would. The bundle uses the project's packages and this
+// library's `cloudflare:` modules.
 
 import { mkdtemp, readFile, rm } from "node:fs/promises";
 import { isBuiltin } from "node:module";
@@ -17,7 +18,7 @@ const TIMER_EXPORTS = ["setTimeout", "setInterval", "clearTimeout", "clearInterv
   `${name} as "globalThis.${name}"`,
   `${name} as "self.${name}"`,
 ]);
-/** Under Vite, importing one gives its URL. */
+/** As in Vite, importing a file with one of these extensions returns its URL. */
 const IMAGES = [".svg", ".png", ".jpg", ".jpeg", ".gif", ".webp", ".avif", ".ico"];
 const DEFAULT_RULES = [
   { type: "Text", globs: ["*.txt", "*.html", "*.sql"] },
@@ -41,16 +42,19 @@ function addModules(plugin: PluginBuild, config: Config): void {
     "muster-agents": "../index.js",
     "muster-agents/client": "../client/index.js",
   };
+
   plugin.onResolve({ filter: /^(cloudflare:|muster-agents)/ }, ({ path: name }) =>
     own[name] ? { path: ownUrl(own[name]), external: true } : undefined,
   );
   plugin.onResolve({ filter: /^(node:|file:|[a-z_0-9]+(\/[a-z]+)?$)/ }, ({ path: name }) =>
     isBuiltin(name) || name.includes(":") ? { external: true } : undefined,
   );
+
   plugin.onResolve({ filter: new RegExp(`${TIMERS}$`) }, () => ({ path: TIMERS, namespace: "muster" }));
   plugin.onLoad({ filter: /./, namespace: "muster" }, () => ({
     contents: `export { ${TIMER_EXPORTS.join()} } from ${JSON.stringify(ownUrl("objects/timeouts.js"))};`,
   }));
+
   const rules = [...(config.rules ?? []), ...DEFAULT_RULES].map(({ type, globs }) => ({
     type,
     globs: ignore({ allowRelativePaths: true }).add(globs),
@@ -68,6 +72,7 @@ export async function loadProject(config: Config): Promise<Record<string, unknow
   const outfile = path.join(folder, "worker.mjs");
   const mode = process.env.NODE_ENV ?? "production";
   const viteVariables = Object.fromEntries(Object.entries(process.env).filter(([name]) => name.startsWith("VITE_")));
+
   try {
     await build({
       entryPoints: [entry],
@@ -77,7 +82,7 @@ export async function loadProject(config: Config): Promise<Record<string, unknow
       format: "esm",
       target: "es2022",
       conditions: ["workerd", "worker", "browser"],
-      // The SDK finds classes by their names.
+      // Cloudflare's Agents SDK finds classes by their names.
       keepNames: true,
       sourcemap: "linked",
       sourcesContent: false,
@@ -100,6 +105,7 @@ export async function loadProject(config: Config): Promise<Record<string, unknow
       logLevel: "silent",
       plugins: [{ name: "muster", setup: (plugin) => addModules(plugin, config) }],
     });
+
     return (await import(pathToFileURL(outfile).href).catch((error: unknown) => {
       throw new Error(`${config.main} failed to load: ${inspect(error)}`, { cause: error });
     })) as Record<string, unknown>;

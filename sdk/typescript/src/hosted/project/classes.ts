@@ -1,4 +1,4 @@
-// Which classes of a project have instances, and under which names Muster stores them.
+// Determines a Cloudflare project's Durable Object classes, and the names under which Muster stores their instances.
 
 import { kebab } from "../names.js";
 import type { Config } from "./config.js";
@@ -8,26 +8,35 @@ export function ownBindings({ name, durable_objects: objects }: Config): { name:
   return (objects?.bindings ?? []).filter(({ script_name: script }) => script === undefined || script === name);
 }
 
-/** By exported name. A class that a migration has renamed keeps its first name in Muster, and so its data. */
+/**
+ * Maps each exported class name to its stored name. A class that a migration has renamed keeps its first stored name,
+ * and therefore its data.
+ */
 export function storedClasses(config: Config): Map<string, string> {
   const classes = new Map<string, string>();
   const add = (name: string) => classes.set(name, classes.get(name) ?? kebab(name));
   const rename = (from: string, to: string) => classes.set(to, classes.get(from) ?? kebab(from)).delete(from);
+
   for (const migration of config.migrations ?? []) {
     migration.deleted_classes?.forEach((name) => classes.delete(name));
     migration.renamed_classes?.forEach(({ from, to }) => rename(from, to));
     migration.new_classes?.forEach(add);
     migration.new_sqlite_classes?.forEach(add);
   }
+
   for (const [name, { type, state = "created", renamed_to: to }] of Object.entries(config.exports ?? {})) {
     if (to) rename(name, to);
     else if (type === "durable-object" && state === "created") add(name);
   }
+
   for (const binding of ownBindings(config)) add(binding.class_name);
   return classes;
 }
 
-/** Says that a name of the configuration is no export, and points at one that differs only in case or separators. */
+/**
+ * Returns the error text for a class that is not exported. It suggests an export that differs only in case or
+ * separators.
+ */
 export function notExported(main: string, name: string, exported: string[]): string {
   const letters = (text: string) => text.toLowerCase().replaceAll(/[-_\s]/g, "");
   const similar = exported.find((other) => other !== name && letters(other) === letters(name));
@@ -35,15 +44,19 @@ export function notExported(main: string, name: string, exported: string[]): str
   return `${main} does not export the class ${name}, which the configuration requires${hint}`;
 }
 
-/** `classOf` throws at a name that is no class. That comes first, since a misspelt name looks like a second class. */
+/**
+ * Throws if two classes have the same stored name. `classOf` is called for all names first, so that a misspelt name is
+ * reported as missing and not as a conflict.
+ */
 export function checkClasses(storedNames: Map<string, string>, classOf: (name: string) => unknown): void {
   const classes = [...storedNames].map(([name, storedName]) => ({ name, storedName, Class: classOf(name) }));
   for (const { name, storedName, Class } of classes) {
     const other = classes.find((each) => each.storedName === storedName && each.Class !== Class);
-    if (other)
+    if (other) {
       throw new Error(
         `the class names ${name} and ${other.name} conflict, because they would both be stored as ` +
           `${storedName}; rename the newer class`,
       );
+    }
   }
 }

@@ -1,4 +1,4 @@
-// Reads a project's wrangler.jsonc, wrangler.json or wrangler.toml, and its files of secrets.
+// Reads a Cloudflare project's wrangler.jsonc, wrangler.json or wrangler.toml, and its secrets files.
 
 import { existsSync, statSync } from "node:fs";
 import path from "node:path";
@@ -11,7 +11,7 @@ import { isPlain } from "../clone.js";
 import { errorText } from "../encoding.js";
 
 const NAMES = ["wrangler.json", "wrangler.jsonc", "wrangler.toml"];
-/** An environment inherits only these; it repeats its variables and bindings. */
+/** The keys that a named environment inherits from the top level. It must repeat the variables and bindings. */
 const INHERITED = [
   "main",
   "build",
@@ -63,7 +63,7 @@ export interface Migration {
 }
 
 export interface Config {
-  /** Paths are relative to it. */
+  /** The project's folder, to which the other paths are relative. */
   folder: string;
   main: string;
   name?: string;
@@ -93,10 +93,12 @@ function parse(file: string): unknown {
   if (file.endsWith(".toml")) return parseToml(text);
   const errors: ParseError[] = [];
   const parsed: unknown = parseJsonc(text, errors, { allowTrailingComma: true });
-  if (errors[0])
+  if (errors[0]) {
     throw new Error(
       `${printParseErrorCode(errors[0].error)} in line ${text.slice(0, errors[0].offset).split("\n").length}`,
     );
+  }
+
   return parsed;
 }
 
@@ -111,11 +113,12 @@ function select(all: Record<string, unknown>, environment: string | undefined): 
 
 function checkList(key: string, list: unknown, fields: string[]): void {
   const fits = (entry: unknown) => isPlain(entry) && fields.every((field) => typeof entry[field] === "string");
-  if (list !== undefined && !(Array.isArray(list) && list.every(fits)))
+  if (list !== undefined && !(Array.isArray(list) && list.every(fits))) {
     throw new Error(`${key} must be a list of objects${fields.length > 0 ? ` with ${fields.join(" and ")}` : ""}`);
+  }
 }
 
-/** A mistake here could serve files past the default export's check. */
+/** Validates `assets` strictly, because a mistake could serve files without the access check in the default export. */
 function checkAssets(assets: unknown = {}): void {
   if (!isPlain(assets)) throw new Error("assets must be an object");
   for (const [key, value] of Object.entries(assets)) {
@@ -130,6 +133,7 @@ export function readConfig(file: string, environment?: string): Config {
     if (!isPlain(all)) throw new Error("the configuration must be an object");
     const config = { ...select(all, environment), folder: path.resolve(path.dirname(file)) } as Config;
     if (typeof config.main !== "string") throw new Error('"main" must be the path of the entry point');
+
     checkList("durable_objects.bindings", config.durable_objects?.bindings, ["name", "class_name"]);
     checkList("kv_namespaces", config.kv_namespaces, ["binding"]);
     checkList("services", config.services, ["binding", "service"]);
@@ -142,21 +146,29 @@ export function readConfig(file: string, environment?: string): Config {
   }
 }
 
-/** From `.dev.vars`, or if there is none from the `.env` files. It skips a folder, such as a virtual environment. */
+/**
+ * Reads secrets from `.dev.vars`, or else from the `.env` files. Folders with these names, such as a Python virtual
+ * environment, are skipped.
+ */
 export function readSecrets(folder: string, environment: string | undefined): Record<string, string> {
   const existing = (...names: string[]) =>
     names.map((name) => path.join(folder, name)).filter((file) => existsSync(file) && !statSync(file).isDirectory());
+
   const suffix = environment === undefined ? "" : `.${environment}`;
   const [devVars] = existing(`.dev.vars${suffix}`, ".dev.vars");
   const files = devVars ? [devVars] : existing(".env", ".env.local", `.env${suffix}`, `.env${suffix}.local`);
   for (const file of new Set(files)) console.log(`variables from ${path.basename(file)}`);
   const parsed = Object.fromEntries(files.flatMap((file) => Object.entries(parseDotenv(readText(file)))));
-  return devVars
-    ? parsed
-    : (expand({ parsed, processEnv: { ...process.env, ...parsed } as Record<string, string> }).parsed ?? {});
+  if (devVars) return parsed;
+
+  const processEnv = { ...process.env, ...parsed } as Record<string, string>;
+  return expand({ parsed, processEnv }).parsed ?? {};
 }
 
-/** A behaviour that Workers have from a date on, unless a flag says otherwise. */
+/**
+ * Whether a Cloudflare behaviour applies. It is enabled from a compatibility date onwards, unless a flag overrides
+ * that.
+ */
 export function hasBehaviour(
   { compatibility_date: date, compatibility_flags: flags = [] }: Config,
   since: string,

@@ -1,4 +1,5 @@
-// `ctx.exports`: stubs for a project's entry points, and its classes for namespaces and facets.
+// Builds `ctx.exports`, which has a stub for each of a Cloudflare project's entry points and a handle for each Durable
+// Object class.
 
 import type { Handlers, ObjectClass } from "../objects/actor.js";
 import { fetcherOf, localEndpoint } from "../objects/endpoint.js";
@@ -14,7 +15,7 @@ type Options = { props?: unknown };
 export const isSubclass = (value: unknown, Base: abstract new (...args: never[]) => object): boolean =>
   typeof value === "function" && value.prototype instanceof Base;
 
-/** An exported handler or `WorkerEntrypoint`, ready for one event. */
+/** Instantiates an exported handler object or `WorkerEntrypoint` for one event. */
 export function entrypointOf(exported: unknown, props: unknown = {}): Handlers {
   const ctx = { waitUntil, passThroughOnException: () => undefined, props, exports };
   if (isSubclass(exported, WorkerEntrypoint)) return new (exported as typeof WorkerEntrypoint)(ctx, env) as Handlers;
@@ -24,7 +25,8 @@ export function entrypointOf(exported: unknown, props: unknown = {}): Handlers {
 
 export function serviceOf(exported: () => unknown, props?: unknown): object {
   const endpoint = localEndpoint((event) => {
-    // The event keeps the caller's output gate, but is no part of the caller's object.
+    // The event's output still waits for the caller's storage writes, but the event does not pass through the calling
+    // object's input gate.
     const { run } = currentScope();
     return deliver(run ? { run } : {}, () => event(entrypointOf(exported(), props)));
   });
@@ -44,6 +46,7 @@ function classExport(Class: ObjectClass, namespace: DurableObjectNamespace | und
     exportedClasses.set(handle, { Class, props });
     return handle;
   };
+
   exportedClasses.set(withProps, { Class });
   return Object.assign(
     withProps,
@@ -53,8 +56,10 @@ function classExport(Class: ObjectClass, namespace: DurableObjectNamespace | und
 
 export function addExports(module: Record<string, unknown>, namespaces: Map<string, DurableObjectNamespace>): void {
   for (const [name, value] of Object.entries(module)) {
-    if (namespaces.has(name) || isSubclass(value, DurableObject))
+    if (namespaces.has(name) || isSubclass(value, DurableObject)) {
       exports[name] = classExport(value as ObjectClass, namespaces.get(name));
-    else if (name === "default" || isSubclass(value, WorkerEntrypoint)) exports[name] = serviceExport(value);
+    } else if (name === "default" || isSubclass(value, WorkerEntrypoint)) {
+      exports[name] = serviceExport(value);
+    }
   }
 }

@@ -1,4 +1,5 @@
-// Workers KV. Each namespace is one Durable Object, so it has that object's size limit and is strongly consistent.
+// Implements Cloudflare Workers KV. Each namespace is one Durable Object, so it has that object's size limit and is
+// strongly consistent.
 
 import type { DurableObjectState } from "../objects/state.js";
 import { DurableObject } from "../objects/workers.js";
@@ -60,16 +61,18 @@ export type KvStub = {
 
 function checked(key: string): string {
   const name = String(key);
-  if (name === "" || Buffer.byteLength(name) > KEY_BYTES_MAX)
+  if (name === "" || Buffer.byteLength(name) > KEY_BYTES_MAX) {
     throw new TypeError(`A KV key must have 1 to ${KEY_BYTES_MAX} bytes.`);
+  }
   return name;
 }
 
 function expirationOf({ expiration, expirationTtl }: PutOptions): number | null {
   if (expiration === undefined && expirationTtl === undefined) return null;
   const seconds = Math.floor(Number(expirationTtl ?? expiration));
-  if (!(seconds > 0 && Number.isFinite(seconds)))
+  if (!(seconds > 0 && Number.isFinite(seconds))) {
     throw new TypeError("A KV expiration must be a positive number of seconds.");
+  }
   return expirationTtl === undefined ? seconds : Math.floor(Date.now() / 1_000) + seconds;
 }
 
@@ -110,6 +113,7 @@ export class KvNamespace {
     if (typeof given === "object" && !isBytes) throw new TypeError("KV put() takes a string, bytes or a stream.");
     const expiration = expirationOf(options);
     const value = await new Response(given).arrayBuffer();
+
     await this.#store.write({
       name: checked(key),
       value,
@@ -129,11 +133,13 @@ export class KvNamespace {
       Buffer.from(options.cursor ?? "", "base64url").toString(),
       limit + 1,
     );
+
     const keys = found.slice(0, limit).map(({ name, expiration, metadata }) => ({
       name,
       ...(expiration && { expiration }),
       ...(metadata && { metadata: JSON.parse(metadata) as unknown }),
     }));
+
     const more = found.length > limit && { cursor: Buffer.from(keys.at(-1)!.name).toString("base64url") };
     return { keys, list_complete: !more, ...more, cacheStatus: null };
   }

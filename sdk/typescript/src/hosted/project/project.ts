@@ -23,15 +23,15 @@ import type { Fetch } from "./server.js";
 export interface ProjectOptions {
   environment?: string | undefined;
   bindings?: string | undefined;
-  /** Put before the names of its classes in Muster. */
+  /** A prefix for the names under which Muster stores the project's classes. */
   prefix?: string | undefined;
   slots?: number | undefined;
   sleepAfterMs?: number | undefined;
-  /** For a lone file: each exported class is bound under its own name. */
+  /** Binds each exported class under its own name. It is used for a single file that has no configuration. */
   bindsExports?: boolean;
 }
 
-/** Never rejects. A client learns nothing of an error. */
+/** Returns a `fetch` function that never rejects. Errors are logged, and the client gets only a generic response. */
 export function fetchOfExport(exported: unknown): Fetch {
   return (request) =>
     promised(() => callFetch(entrypointOf(exported), request)).catch((error: unknown) => {
@@ -43,7 +43,7 @@ export function fetchOfExport(exported: unknown): Fetch {
 export class Project {
   readonly #config: Config;
   readonly #options: ProjectOptions;
-  /** Both by exported name. */
+  /** This map and the next are keyed by the exported name of the class. */
   readonly #storedNames: Map<string, string>;
   readonly #namespaces = new Map<string, DurableObjectNamespace>();
   #module: Record<string, unknown> = {};
@@ -55,25 +55,28 @@ export class Project {
     this.#storedNames = storedClasses(config);
   }
 
-  /** `fetch` is for the host's own port. */
+  /** Starts the host. The returned `fetch` serves requests to the host's own port. */
   async start(): Promise<{ host: Host; fetch: Fetch }> {
     const config = this.#config;
     const { environment, bindings, slots, bindsExports } = this.#options;
     const assets = new Assets(config);
+
     behaviour.deleteAllDeletesAlarm = hasBehaviour(
       config,
       "2026-02-24",
       "delete_all_deletes_alarm",
       "delete_all_preserves_alarm",
     );
-    behaviour.binaryType = hasBehaviour(
+
+    const usesStandardBinaryType = hasBehaviour(
       config,
       "2026-03-17",
       "websocket_standard_binary_type",
       "no_websocket_standard_binary_type",
-    )
-      ? "blob"
-      : "arraybuffer";
+    );
+
+    behaviour.binaryType = usesStandardBinaryType ? "blob" : "arraybuffer";
+
     installGlobals();
     addVariables(config, environment);
     this.#addBindings(assets);
@@ -84,6 +87,7 @@ export class Project {
     if (bindsExports) this.#bindExports();
     this.#checkExports();
     addExports(this.#module, this.#namespaces);
+
     const fetch = fetchOfExport(this.#module.default ?? (bindsExports && { fetch: this.#routeByPath }));
     this.#host = new Host({}, slots === undefined ? {} : { slots }, this.#declare(fetch));
     const site = fetchOfExport({
@@ -102,11 +106,12 @@ export class Project {
 
   #namespace(storedName: string): DurableObjectNamespace {
     return new DurableObjectNamespace(this.#prefixed(storedName), () => {
-      if (!this.#host)
+      if (!this.#host) {
         throw new Error(
           "A binding in `env` cannot be used while the module loads. Move the call from the top level of the " +
             "module into a handler, such as fetch().",
         );
+      }
       return this.#host.tunnels;
     });
   }
@@ -115,26 +120,33 @@ export class Project {
     const config = this.#config;
     for (const [name, storedName] of this.#storedNames) this.#namespaces.set(name, this.#namespace(storedName));
     for (const { name, class_name: className } of ownBindings(config)) env[name] = this.#namespaces.get(className);
-    for (const { binding, id } of config.kv_namespaces ?? [])
+
+    for (const { binding, id } of config.kv_namespaces ?? []) {
       env[binding] = new KvNamespace(this.#namespace(this.#kvClass).getByName(id || binding) as KvStub);
+    }
+
     for (const { binding, service, entrypoint = "default", props } of config.services ?? []) {
       if (service === config.name) env[binding] = serviceOf(() => this.#module[entrypoint], props);
     }
-    if (config.assets?.binding)
+
+    if (config.assets?.binding) {
       env[config.assets.binding] = {
         fetch: (input: Request | string, init?: RequestInit) =>
           promised(() => assets.respond(new Request(input, init))),
       };
+    }
   }
 
   #bindExports(): void {
     for (const name of Object.keys(this.#module).filter((key) => isSubclass(this.#module[key], DurableObject))) {
       this.#storedNames.set(name, kebab(name));
-      this.#namespaces.set(name, (env[name] = this.#namespace(kebab(name))));
+      const namespace = this.#namespace(kebab(name));
+      env[name] = namespace;
+      this.#namespaces.set(name, namespace);
     }
   }
 
-  /** For a lone file without a default export. */
+  /** Routes `/agents/CLASS/NAME` for a single file that has no default export. */
   readonly #routeByPath = (request: Request): Response | Promise<Response> => {
     const [, root, className, name] = new URL(request.url).pathname.split("/");
     const [, namespace] = [...this.#namespaces].find(([exported]) => kebab(exported) === className) ?? [];
@@ -147,8 +159,9 @@ export class Project {
     checkClasses(this.#storedNames, (exported) => this.#classOf(exported));
     // Only a warning, since the project works until it uses that binding.
     for (const { service, entrypoint } of services) {
-      if (service === name && entrypoint !== undefined && !(entrypoint in this.#module))
+      if (service === name && entrypoint !== undefined && !(entrypoint in this.#module)) {
         console.error(`muster-agents: ${notExported(main, entrypoint, Object.keys(this.#module))}`);
+      }
     }
   }
 
@@ -156,11 +169,13 @@ export class Project {
     const { main } = this.#config;
     const Class = this.#module[name];
     if (typeof Class !== "function") throw new Error(notExported(main, name, Object.keys(this.#module)));
-    if (isAgentClass(Class))
+    if (isAgentClass(Class)) {
       throw new Error(
         `${name} extends the \`Agent\` class of muster-agents, so it cannot be part of a Cloudflare project. To ` +
           `host this class, run: muster-agents ${main}`,
       );
+    }
+
     return Class as ObjectClass;
   }
 
@@ -172,7 +187,8 @@ export class Project {
         announcement: { class: name, raw: true, reset: true, project: this.#config.name },
         start: (services, start) => new ObjectRun(services, { Class, fetch, sleepAfterMs }, start),
       });
-    // Clients name the binding in `/agents/…`.
+
+    // Clients use the binding's name in `/agents/…` URLs, so that name is declared too.
     if (!prefix) for (const { name } of ownBindings(this.#config)) declare(kebab(name));
     for (const [name, storedName] of this.#storedNames) declare(this.#prefixed(storedName), this.#classOf(name));
     if (this.#config.kv_namespaces?.length) declare(this.#prefixed(this.#kvClass), KvStore);

@@ -1,4 +1,5 @@
-// The host's own port, where a project has a whole origin: its routes, its sockets and its assets.
+// The HTTP server on the host's own port. There a Cloudflare project has its own origin, with its routes, WebSockets
+// and assets.
 
 import { once } from "node:events";
 import { createServer, type IncomingMessage, ServerResponse } from "node:http";
@@ -17,9 +18,14 @@ import { RESTART } from "../tunnels.js";
 
 const DRAIN_MS = 30_000;
 const BODY_BYTES_MAX = 100 * 1024 * 1024;
-/** These headers describe one connection, and the program may pass a message on. */
+/**
+ * These headers describe a single connection. They are removed, because the program may forward a request or response.
+ */
 const HOP_HEADERS = ["connection", "keep-alive", "transfer-encoding", "expect"];
-/** Browsers send a host's cookies to all its ports, and the console may be at another. */
+/**
+ * Muster's cookies are removed. Browsers send a host's cookies to all its ports, and Muster's console may be on another
+ * port.
+ */
 const MUSTER_COOKIE = /^\s*(__host-|__secure-)?muster_/i;
 
 export type Fetch = (request: Request) => Promise<Response>;
@@ -35,17 +41,18 @@ export function parseAddress(text: string): Address {
   return { host: host || "127.0.0.1", port: Number(port) };
 }
 
-/** Read on demand, so that Node discards a body that the program ignores. */
+/** Returns a body that is read on demand, so that Node discards it if the program ignores it. */
 function bodyOf(incoming: IncomingMessage): ReadableStream {
   const chunks = incoming.iterator({ destroyOnReturn: false }) as AsyncIterator<Buffer, undefined>;
   let bytes = 0;
   const pull = async (controller: ReadableStreamDefaultController) => {
     const { value } = await chunks.next();
     if (!value) return controller.close();
-    if ((bytes += value.length) > BODY_BYTES_MAX)
-      throw new RangeError(`A request body can have at most ${BODY_BYTES_MAX} bytes`);
+    bytes += value.length;
+    if (bytes > BODY_BYTES_MAX) throw new RangeError(`A request body can have at most ${BODY_BYTES_MAX} bytes`);
     controller.enqueue(new Uint8Array(value));
   };
+
   return new ReadableStream({ pull }, { highWaterMark: 0 });
 }
 
@@ -54,6 +61,7 @@ function requestOf(incoming: IncomingMessage, signal: AbortSignal | null): Reque
   const headers = headersOf(incoming);
   const hasBody =
     !["GET", "HEAD"].includes(method) && (headers.has("transfer-encoding") || headers.has("content-length"));
+
   const cookies = headers
     .get("cookie")
     ?.split(";")
@@ -61,9 +69,11 @@ function requestOf(incoming: IncomingMessage, signal: AbortSignal | null): Reque
   for (const name of [...HOP_HEADERS, "cookie"]) headers.delete(name);
   if (cookies?.length) headers.set("cookie", cookies.join(";"));
   headers.set("cf-connecting-ip", incoming.socket.remoteAddress ?? "");
+
   const { origin } = new URL(
     `${headers.get("x-forwarded-proto") === "https" ? "https" : "http"}://${headers.get("host") ?? "localhost"}`,
   );
+
   return new Request(url.startsWith("/") ? origin + url : url, {
     method,
     headers,
@@ -83,7 +93,7 @@ function headerList(response: Response): [string, string][] {
 
 async function write(response: Response, outgoing: ServerResponse): Promise<void> {
   try {
-    // A body that was read in part would block the connection.
+    // A partly read request body would block further requests on the connection.
     if (outgoing.req.readableDidRead && !outgoing.req.complete) outgoing.shouldKeepAlive = false;
     outgoing.writeHead(response.status, headerList(response).flat());
     if (!response.body || outgoing.req.method === "HEAD") {
@@ -102,7 +112,7 @@ export class Server {
   readonly #fetch: Fetch;
   readonly #http = createServer({ keepAliveTimeout: 75_000 });
   readonly #sockets: WebSocketServer;
-  /** A Request stops following its signal once it is garbage-collected. */
+  /** Keeps each `Request` alive, because it stops following its abort signal once it is garbage-collected. */
   readonly #requests = new WeakMap<IncomingMessage, Request>();
   readonly #upgrades = new WeakMap<IncomingMessage, Response>();
 
@@ -114,27 +124,31 @@ export class Server {
       handleProtocols: (_offered, incoming) =>
         this.#upgrades.get(incoming)?.headers.get("sec-websocket-protocol") ?? false,
     });
+
     this.#sockets.on("headers", (lines, incoming) => {
-      for (const [name, value] of headerList(this.#upgrades.get(incoming)!))
+      for (const [name, value] of headerList(this.#upgrades.get(incoming)!)) {
         if (!name.startsWith("sec-websocket-")) lines.push(`${name}: ${value}`);
+      }
     });
+
     this.#http.on("request", (incoming, outgoing) => waitUntil(this.#serve(incoming, outgoing)));
     this.#http.on("upgrade", (incoming, tcp, head) => waitUntil(this.#upgrade(incoming, tcp as Socket, head)));
   }
 
-  /** Returns its URL. */
+  /** Starts listening, and returns the server's URL. */
   async listen(address: Address): Promise<string> {
     await once(this.#http.listen(address), "listening");
     const { port } = this.#http.address() as AddressInfo;
     return `http://${address.host.includes(":") ? `[${address.host}]` : address.host}:${port}`;
   }
 
-  /** Frees the port at once, asks clients to connect again, and waits for the requests that run. */
+  /** Frees the port immediately, asks WebSocket clients to reconnect, and waits for running requests. */
   async close(): Promise<void> {
     this.#http.close();
     for (const socket of this.#sockets.clients) socket.close(RESTART, "The host is restarting");
-    for (const end = performance.now() + DRAIN_MS; unfinishedWork.size > 0 && performance.now() < end; )
-      await sleep(50);
+
+    const deadline = performance.now() + DRAIN_MS;
+    while (unfinishedWork.size > 0 && performance.now() < deadline) await sleep(50);
     this.#http.closeAllConnections();
   }
 
@@ -167,6 +181,7 @@ export class Server {
       outgoing.on("finish", () => tcp.destroySoon());
       return write(response, outgoing);
     }
+
     const port = portOf(socket);
     // The client may have left, or its handshake may be malformed.
     void closed.then(() => port.hasReceiver || port.close(ABNORMAL, ""));
@@ -174,17 +189,22 @@ export class Server {
     this.#sockets.handleUpgrade(incoming, tcp, head, (accepted) => couple(port, accepted));
   }
 
-  /** Some clients offer HTTP/2 with any request. Node has not read its body, so it gets the request again without the offer. */
+  /**
+   * Some clients offer an upgrade to HTTP/2 with every request. Node has not read such a request's body, so the request
+   * is fed to the server again without the offer.
+   */
   #declineUpgrade(incoming: IncomingMessage, tcp: Socket, head: Buffer): void {
     const lines = [...headersOf(incoming)]
       .filter(([name]) => name !== "upgrade")
       .map(([name, value]) => `${name}: ${value}\r\n`);
+
     tcp.unshift(
       Buffer.concat([
         Buffer.from(`${incoming.method} ${incoming.url} HTTP/1.1\r\n${lines.join("")}\r\n`, "latin1"),
         head,
       ]),
     );
+
     this.#http.emit("connection", tcp);
   }
 }

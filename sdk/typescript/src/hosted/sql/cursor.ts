@@ -56,10 +56,11 @@ export class SqlCursor<Row = SqlRow> implements IterableIterator<Row> {
   /** Returns the only row of the result. Throws an error if the result does not have exactly one row. */
   one(): Row {
     const rows = this.toArray();
-    if (rows.length !== 1)
+    if (rows.length !== 1) {
       throw new Error(
         `Expected exactly one result from SQL query, but got ${rows.length === 0 ? "no" : "multiple"} results.`,
       );
+    }
     return rows[0]!;
   }
 

@@ -1,4 +1,4 @@
-// The SQLite database of one instance.
+// The SQLite database of one hosted agent or Durable Object instance.
 
 import type { Database as Handle } from "@sqlite.org/sqlite-wasm";
 import { errorText } from "../encoding.js";
@@ -8,8 +8,8 @@ import { PageFile } from "./page-file.js";
 import { type Bindable, query } from "./statement.js";
 
 /**
- * Marks a database in which whole numbers bind as floats, as on Cloudflare. In an older one they go on binding as
- * integers: its TEXT columns have `5` where a float would look for `5.0`.
+ * Marks a database in which integers are bound as floats, as on Cloudflare. Older databases keep binding them as
+ * integers, because their TEXT columns contain `5` where a float would search for `5.0`.
  */
 const APPLICATION_ID = 0x4d_53_54_52;
 const BEGIN = "SAVEPOINT _cf_work";
@@ -27,8 +27,8 @@ export class SqlError extends Error {
 }
 
 /**
- * An `object` has exactly the SQL of a Durable Object. An `agent` of this library also has bigints, booleans as 0 and 1, and
- * `BEGIN … COMMIT` within one query.
+ * The `object` dialect is exactly the SQL of a Durable Object. The `agent` dialect also supports bigints, booleans as 0
+ * and 1, and `BEGIN … COMMIT` within one query.
  */
 export type Dialect = "agent" | "object";
 
@@ -39,8 +39,10 @@ function bindable(value: SqlBinding, dialect: Dialect): Bindable {
     typeof value === "number" ||
     value instanceof ArrayBuffer ||
     ArrayBuffer.isView(value)
-  )
+  ) {
     return value;
+  }
+
   if (dialect === "object" && typeof value !== "bigint") return String(value);
   if (typeof value === "boolean") return BigInt(value);
   if (dialect === "agent" && typeof value === "bigint" && BigInt.asIntN(64, value) === value) return value;
@@ -55,10 +57,10 @@ export class Database {
   #depth = 0;
   #bindsIntegers = false;
   readonly #afterTransaction: (() => void)[] = [];
-  /** This library's own tables that are known to exist. */
+  /** The library's internal tables that are known to exist. */
   readonly #tables = new Set<string>();
 
-  /** @param onChange Called at the first commit since the file's changes were taken. */
+  /** @param onChange Called at the first commit after the file's changes were last collected. */
   constructor(
     dialect: Dialect,
     readonly bytesMax: number,
@@ -68,7 +70,7 @@ export class Database {
     this.#onChange = onChange;
   }
 
-  /** Runs a query of the user's code. */
+  /** Runs one of the application's queries. */
   exec<Row>(sql: string, bindings: SqlBinding[] = []): SqlCursor<Row> {
     try {
       return this.#run(
@@ -81,35 +83,46 @@ export class Database {
     }
   }
 
-  /** Runs a query of this library. */
+  /** Runs one of the library's internal queries. */
   run<Row>(sql: string, ...bindings: Bindable[]): SqlCursor<Row> {
     return this.#run(sql, bindings, false);
   }
 
   #run<Row>(sql: string, bindings: Bindable[], isRestricted: boolean): SqlCursor<Row> {
-    // Muster would end the whole link at the first change.
-    if (this.file.bytes > this.bytesMax)
+    // If this database were changed, Muster would close the connection of the whole host.
+    if (this.file.bytes > this.bytesMax) {
       throw new Error(
         "The database is larger than limits.hosted_database_bytes_max. Ask the operator to increase that " +
           "server setting",
       );
-    const handle = (this.#handle ??= this.#open());
+    }
+
+    this.#handle ??= this.#open();
+    const handle = this.#handle;
+
     // After some errors, such as a full database, SQLite has rolled back by itself.
-    if (this.#depth > 0 && !isInTransaction(handle))
+    if (this.#depth > 0 && !isInTransaction(handle)) {
       throw new Error("The transaction was rolled back because of an earlier error");
+    }
+
     const wasChanged = this.file.isChanged;
     const wasEmpty = this.file.bytes === 0;
-    if (this.#bindsIntegers)
+    if (this.#bindsIntegers) {
       bindings = bindings.map((value) => (Number.isSafeInteger(value) ? BigInt(value as number) : value));
+    }
+
     try {
       const work = () => query(handle.pointer!, sql, bindings, this.#dialect === "agent");
       const result = isRestricted ? restricted(work) : work();
-      // Other handlers would write into it, and confirm to their clients what is not committed.
-      if (this.#depth === 0 && sql !== BEGIN && isInTransaction(handle))
+
+      // Other handlers would write into an open transaction, and confirm uncommitted changes to their clients.
+      if (this.#depth === 0 && sql !== BEGIN && isInTransaction(handle)) {
         throw new Error(
           "a transaction cannot stay open after a SQL query returns. Instead of BEGIN or SAVEPOINT, use " +
             "ctx.storage.transactionSync()",
         );
+      }
+
       return new SqlCursor(result);
     } catch (error) {
       exitIfTrapped(error);
@@ -130,11 +143,12 @@ export class Database {
     return handle;
   }
 
-  /** Whether a table of this library exists. Reading creates none, so an instance that only reads stores nothing. */
+  /** Whether an internal table exists. Reads do not create tables, so an instance that only reads stores nothing. */
   hasTable(name: string): boolean {
     if (this.file.bytes === 0 && this.#depth === 0) return false;
-    if (!this.#tables.has(name) && !this.run("SELECT 1 FROM sqlite_schema WHERE name = ?", name).next().done)
+    if (!this.#tables.has(name) && !this.run("SELECT 1 FROM sqlite_schema WHERE name = ?", name).next().done) {
       this.#tables.add(name);
+    }
     return this.#tables.has(name);
   }
 
@@ -150,7 +164,7 @@ export class Database {
     this.#afterTransaction.push(work);
   }
 
-  /** Transactions nest. Each ends with `rollBack`, or with a `commit` that succeeds. */
+  /** Starts a transaction, which may be nested. It must end with `rollBack` or a successful `commit`. */
   begin(): void {
     this.run(BEGIN);
     this.#depth += 1;
@@ -163,8 +177,9 @@ export class Database {
 
   rollBack(): void {
     if (this.#depth === 0) return;
-    if (this.#handle && isInTransaction(this.#handle))
+    if (this.#handle && isInTransaction(this.#handle)) {
       this.run(this.#depth === 1 ? "ROLLBACK" : "ROLLBACK TO _cf_work; RELEASE _cf_work");
+    }
     this.#tables.clear();
     this.#setDepth(this.#depth - 1);
   }
@@ -178,8 +193,9 @@ export class Database {
     this.begin();
     try {
       const result = work();
-      if (result instanceof Promise && this.#dialect === "agent")
+      if (result instanceof Promise && this.#dialect === "agent") {
         throw new TypeError("The callback passed to transactionSync must be synchronous");
+      }
       this.commit();
       return result;
     } catch (error) {
@@ -188,7 +204,7 @@ export class Database {
     }
   }
 
-  /** Deletes all tables, and gives their room back. */
+  /** Deletes all tables and frees their space. */
   clear(): void {
     if (this.isInTransaction) throw new Error("Cannot call deleteAll() within a transaction");
     this.close();
@@ -196,7 +212,7 @@ export class Database {
     this.#onChange();
   }
 
-  /** Rolls back what is not committed. The next query opens it again. */
+  /** Closes the database and rolls back uncommitted changes. The next query reopens it. */
   close(): void {
     this.#handle?.close();
     this.#handle = undefined;

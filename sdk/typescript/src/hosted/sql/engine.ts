@@ -1,4 +1,5 @@
-// SQLite's WebAssembly build with a file system of PageFiles, so that a write costs its own pages and no scan of the database.
+// Runs SQLite's WebAssembly build on a virtual file system of `PageFile`s. They track changed pages, so storing a write
+// needs no scan of the database.
 
 import { randomFillSync } from "node:crypto";
 import type { Database, Sqlite3Static } from "@sqlite.org/sqlite-wasm";
@@ -8,12 +9,15 @@ const VFS = "muster";
 /** The start of 1970 in milliseconds of the Julian day count, which is SQLite's clock. */
 const UNIX_EPOCH_MS = 210_866_760_000_000n;
 
-/** With the journal in memory and no spilling, the file is written only by a commit: it never holds half a transaction. */
+/**
+ * With the journal in memory and no cache spilling, only a commit writes to the file, so it never holds half a
+ * transaction.
+ */
 const SETTINGS = { page_size: PAGE_BYTES, journal_mode: "MEMORY", cache_spill: "OFF", temp_store: "MEMORY" };
-/** The file is in memory anyway, and all instances share one WebAssembly heap. */
+/** The page cache is small, because the file is in memory anyway and all instances share one WebAssembly heap. */
 const CACHE_PAGES = 32;
 
-/** The heap's limits would hold for all instances. */
+/** Queries may not change these pragmas. The heap limits would affect all instances. */
 const FIXED_PRAGMAS = [
   ...Object.keys(SETTINGS),
   "max_page_count",
@@ -21,33 +25,37 @@ const FIXED_PRAGMAS = [
   "soft_heap_limit",
   "writable_schema",
 ];
-/** SQLite recurses over these, and its own limits are for a larger stack than WebAssembly has. */
+/** SQLite handles these constructs recursively, and its default limits assume a larger stack than WebAssembly has. */
 const LIMITS = {
   SQLITE_LIMIT_LIKE_PATTERN_LENGTH: 1_000,
   SQLITE_LIMIT_EXPR_DEPTH: 500,
   SQLITE_LIMIT_COMPOUND_SELECT: 500,
   SQLITE_LIMIT_TRIGGER_DEPTH: 100,
 };
-/** EX_SOFTWARE. */
+/** The exit code EX_SOFTWARE. */
 const EXIT_TRAPPED = 70;
 
 /** @internal */
 export let sqlite: Sqlite3Static;
-/** Whether the statement that is being prepared is a Durable Object's own. */
+/** Whether the statement that is being prepared comes from a Durable Object's code. */
 let isRestricted = false;
 let hasDeniedTransaction = false;
 let loading: Promise<void> | undefined;
-/** The only file that can be opened, so that no query reaches another instance's. */
+/** The only file that SQLite can currently open, so that no query can reach another instance's database. */
 let opening: PageFile | undefined;
 
-/** Once in a process, before any instance starts: loading is asynchronous and `sql` is not. */
+/**
+ * Loads SQLite once per process. Call it before any instance starts, because loading is asynchronous and queries are
+ * not.
+ */
 export function loadEngine(): Promise<void> {
-  return (loading ??= import("@sqlite.org/sqlite-wasm").then(async ({ default: initialize }) => {
+  loading ??= import("@sqlite.org/sqlite-wasm").then(async ({ default: initialize }) => {
     sqlite = await initialize();
     // SQLite would print each failed query, which is thrown anyway.
     Object.assign(sqlite.config, { warn: () => undefined });
     installFileSystem();
-  }));
+  });
+  return loading;
 }
 
 export function openDatabase(file: PageFile, bytesMax: number): Database {
@@ -61,12 +69,18 @@ export function openDatabase(file: PageFile, bytesMax: number): Database {
       cache_size: CACHE_PAGES,
       foreign_keys: "ON",
     };
+
     for (const [name, value] of Object.entries(settings)) database.exec(`PRAGMA ${name} = ${value}`);
-    for (const [name, value] of Object.entries(LIMITS))
+
+    for (const [name, value] of Object.entries(LIMITS)) {
       capi.sqlite3_limit(database, capi[name as keyof typeof LIMITS], value);
+    }
+
     capi.sqlite3_limit(database, capi.SQLITE_LIMIT_LENGTH, Math.min(2 * bytesMax, 1e9));
-    for (const quoted of [capi.SQLITE_DBCONFIG_DQS_DML, capi.SQLITE_DBCONFIG_DQS_DDL])
+    for (const quoted of [capi.SQLITE_DBCONFIG_DQS_DML, capi.SQLITE_DBCONFIG_DQS_DDL]) {
       capi.sqlite3_db_config(database, quoted, 1, 0);
+    }
+
     capi.sqlite3_set_authorizer(database, authorize, 0);
     return database;
   } catch (error) {
@@ -77,22 +91,23 @@ export function openDatabase(file: PageFile, bytesMax: number): Database {
 
 export function isInTransaction(database: Database): boolean {
   // The package exports this function, but does not declare it.
-  return (
-    (sqlite.capi as unknown as { sqlite3_get_autocommit: (database: Database) => number }).sqlite3_get_autocommit(
-      database,
-    ) === 0
-  );
+  const capi = sqlite.capi as unknown as { sqlite3_get_autocommit: (database: Database) => number };
+  return capi.sqlite3_get_autocommit(database) === 0;
 }
 
-/** A trap leaves the one engine of all instances in an unknown state. They start again, from what is stored, at another host. */
+/**
+ * Exits after a WebAssembly trap, which leaves the engine that all instances share in an unknown state. The instances
+ * then restart from their stored data on another host.
+ */
 export function exitIfTrapped(error: unknown): void {
-  if (!(error instanceof Error) || !(error.name === "RuntimeError" || error.message.startsWith("Maximum call stack")))
+  if (!(error instanceof Error) || !(error.name === "RuntimeError" || error.message.startsWith("Maximum call stack"))) {
     return;
+  }
   console.error("muster-agents: SQLite has crashed, so this host exits:", error);
   process.exit(EXIT_TRAPPED);
 }
 
-/** Denies `work` the tables of the storage API, and transactions of its own. */
+/** Runs `work` without access to the storage API's internal tables, and without its own transactions. */
 export function restricted<T>(work: () => T): T {
   isRestricted = true;
   hasDeniedTransaction = false;
@@ -110,7 +125,10 @@ export function restricted<T>(work: () => T): T {
 function isReserved(action: number, name: string | 0, value: string | 0): boolean {
   const { SQLITE_TRANSACTION, SQLITE_SAVEPOINT, SQLITE_READ, SQLITE_UPDATE, SQLITE_ANALYZE } = sqlite.capi;
   if (action === SQLITE_ANALYZE) return false;
-  if (action === SQLITE_TRANSACTION || action === SQLITE_SAVEPOINT) return (hasDeniedTransaction = true);
+  if (action === SQLITE_TRANSACTION || action === SQLITE_SAVEPOINT) {
+    hasDeniedTransaction = true;
+    return true;
+  }
   const tables = action === SQLITE_READ || action === SQLITE_UPDATE ? [name] : [name, value];
   return tables.some((table) => /^_cf_/i.test(String(table)));
 }
@@ -127,14 +145,16 @@ function installFileSystem(): void {
   const { capi, wasm } = sqlite;
   const files = new Map<number, PageFile>();
   const memory = (pointer: number, length: number) => wasm.heap8u().subarray(pointer, pointer + length);
+
   const output = (pointer: number, value: number | bigint) => {
     const heap = new DataView(wasm.heap8u().buffer);
     if (typeof value === "bigint") heap.setBigInt64(pointer, value, true);
     else heap.setInt32(pointer, value, true);
     return capi.SQLITE_OK;
   };
+
   const io = Object.assign(new capi.sqlite3_io_methods(), { $iVersion: 1 });
-  // An open file is nothing but the pointer to its methods.
+  // SQLite's file structure needs only four bytes, for the pointer to its methods.
   const vfs = Object.assign(new capi.sqlite3_vfs(), { $iVersion: 2, $szOsFile: 4, $mxPathname: 64 });
   sqlite.vfs.installVfs({
     io: {
@@ -160,7 +180,7 @@ function installFileSystem(): void {
         xLock: () => capi.SQLITE_OK,
         xUnlock: () => capi.SQLITE_OK,
         xFileControl: () => capi.SQLITE_NOTFOUND,
-        // The package declares a result code for this, and for `xRandomness`.
+        // The package's types wrongly declare a result code here and for `xRandomness`.
         xSectorSize: () => PAGE_BYTES as never,
         xDeviceCharacteristics: () => 0,
       },

@@ -1,4 +1,4 @@
-// Keys and values in a table of an instance's database: `ctx.storage.kv`.
+// Implements `ctx.storage.kv`, which stores keys and values in a table of the instance's database.
 
 import { deserializeData, serializeData } from "../clone.js";
 import type { Database } from "./database.js";
@@ -58,10 +58,12 @@ export class KeyValues {
     reverse,
     limit,
   }: ListOptions = {}): IterableIterator<[string, T]> {
-    if (start !== undefined && startAfter !== undefined)
+    if (start !== undefined && startAfter !== undefined) {
       throw new TypeError("list() cannot be called with both start and startAfter values.");
+    }
     if (limit !== undefined && !(limit >= 1)) throw new TypeError("List limit must be positive.");
-    // UTF-8 never has the byte 255, so it sorts after all that begins with the prefix.
+
+    // UTF-8 never contains the byte 255, so the prefix followed by that byte sorts after every key with the prefix.
     const bounds = [
       ["key >= ?", start],
       ["key > ?", startAfter],
@@ -69,8 +71,10 @@ export class KeyValues {
       ["key >= ?", prefix],
       ["key < (? || x'ff')", prefix],
     ];
+
     const given = bounds.filter(([, bound]) => bound !== undefined);
     const conditions = given.map(([condition]) => condition).join(" AND ") || "true";
+
     const sql = `SELECT key, value FROM ${this.#table} WHERE ${conditions} ORDER BY key ${reverse ? "DESC" : "ASC"} LIMIT CAST(? AS INTEGER)`;
     const rows =
       this.#existing()?.run<{ key: string; value: string }>(
@@ -78,6 +82,7 @@ export class KeyValues {
         ...given.map(([, bound]) => String(bound)),
         limit ?? -1,
       ) ?? [];
+
     return Array.from(rows, ({ key, value }): [string, T] => [key, deserializeData(value) as T]).values();
   }
 }

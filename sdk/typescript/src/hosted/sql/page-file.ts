@@ -1,13 +1,13 @@
-// A database file in memory that knows which of its pages have changed.
+// An in-memory SQLite database file that tracks which of its pages have changed.
 
 export const PAGE_BYTES = 4_096;
 const PAGES_PER_FRAME = 512;
-/** In SQLite's header. */
+/** The offset of the page count in SQLite's file header. */
 const PAGE_COUNT_OFFSET = 28;
 
 export class PageFile {
   readonly #pages: (Buffer | undefined)[] = [];
-  /** With what each held before. */
+  /** The previous content of each changed page, by page number. */
   readonly #changed = new Map<number, Buffer | undefined>();
   #isTruncated = false;
 
@@ -19,7 +19,7 @@ export class PageFile {
     return this.#changed.size > 0 || this.#isTruncated;
   }
 
-  /** Takes stored pages, and returns how many they were. */
+  /** Loads stored pages, and returns how many there were. */
   load(size: number, put: Record<string, string>): number {
     const entries = Object.entries(put);
     this.#pages.length = size;
@@ -32,7 +32,7 @@ export class PageFile {
     this.#pages[number] = page;
   }
 
-  /** SQLite reads within one page. Returns false beyond the end. */
+  /** Reads bytes, which SQLite never requests across a page boundary. Returns false beyond the end of the file. */
   read(target: Uint8Array, offset: number): boolean {
     const page = this.#pages[Math.floor(offset / PAGE_BYTES)];
     if (page) page.copy(target, 0, offset % PAGE_BYTES);
@@ -40,7 +40,7 @@ export class PageFile {
     return offset < this.bytes;
   }
 
-  /** SQLite writes whole pages. */
+  /** Writes one page. SQLite always writes complete pages. */
   write(page: Uint8Array, offset: number): void {
     const number = offset / PAGE_BYTES;
     if (this.#pages[number]?.equals(page)) return;
@@ -53,7 +53,10 @@ export class PageFile {
     this.#pages.length = bytes / PAGE_BYTES;
   }
 
-  /** Returns whether it has. After a truncation the former pages are gone, and the changes stay. */
+  /**
+   * Restores the changed pages, and returns whether it did. After a truncation it cannot, because the previous pages
+   * are gone.
+   */
   discardChanges(): boolean {
     if (this.#isTruncated || !this.isChanged) return false;
     for (const [number, before] of this.#changed) this.#pages[number] = before;
@@ -70,7 +73,7 @@ export class PageFile {
     return numbers.map((number) => [number, this.#pages[number]!]);
   }
 
-  /** The same as the fields of `pages` frames. */
+  /** Like `takeChanges`, but yields the changes as the fields of `pages` frames. */
   *takeFrames(): Generator<string> {
     const changes = this.takeChanges();
     do {

@@ -1,4 +1,5 @@
-// Runs SQL through SQLite's C functions. The package's own `exec` cuts text at U+0000 and binds NULL for what is missing.
+// Runs SQL through SQLite's C functions. The package's own `exec` is not used, because it truncates text at U+0000 and
+// binds NULL for missing parameters.
 
 import { toBuffer } from "../encoding.js";
 import type { SqlValue } from "./cursor.js";
@@ -26,14 +27,14 @@ type Functions = Record<`sqlite3_${FunctionName}`, (...args: (number | bigint)[]
   sqlite3_column_int64: (statement: number, column: number) => bigint;
 };
 
-/** As a destructor, it makes SQLite copy the value. */
+/** SQLITE_TRANSIENT, which makes SQLite copy a bound value. */
 const TRANSIENT = -1;
 
 const functions = () => sqlite.wasm.exports as Functions;
-/** Valid until the heap next grows. */
+/** Returns a view of the WebAssembly heap, which is valid only until the heap grows. */
 const memory = (pointer: number, length: number) => Buffer.from(sqlite.wasm.heap8u().buffer, pointer, length);
 
-/** Copies data into the heap for the time of `work`, with a zero byte after it. */
+/** Copies data into the heap, followed by a zero byte, and frees it after `work`. */
 function withCopy<T>(data: string | Buffer, work: (pointer: number, length: number) => T): T {
   const length = Buffer.byteLength(data);
   const pointer = sqlite.wasm.alloc(length + 1);
@@ -63,8 +64,10 @@ function bind(statement: number, place: number, value: Bindable): number {
   if (value === null) return c.sqlite3_bind_null(statement, place);
   if (typeof value === "number") return c.sqlite3_bind_double(statement, place, value);
   if (typeof value === "bigint") return c.sqlite3_bind_int64(statement, place, value);
-  if (typeof value === "string")
+  if (typeof value === "string") {
     return withCopy(value, (pointer, length) => c.sqlite3_bind_text(statement, place, pointer, length, TRANSIENT));
+  }
+
   return withCopy(toBuffer(value), (pointer, length) =>
     c.sqlite3_bind_blob(statement, place, pointer, length, TRANSIENT),
   );
@@ -79,6 +82,7 @@ function read(statement: number, column: number, hasBigInts: boolean): SqlValue 
     const bytes = memory(c.sqlite3_column_blob(statement, column), c.sqlite3_column_bytes(statement, column));
     return type === SQLITE_TEXT ? bytes.toString() : new Uint8Array(bytes).buffer;
   }
+
   const number = c.sqlite3_column_double(statement, column);
   return hasBigInts && type === SQLITE_INTEGER && !Number.isSafeInteger(number)
     ? c.sqlite3_column_int64(statement, column)
@@ -89,13 +93,18 @@ function run(database: number, statement: number, bindings: Bindable[], hasBigIn
   const c = functions();
   const { capi, wasm } = sqlite;
   if (bindings.some((value, index) => bind(statement, index + 1, value) !== capi.SQLITE_OK)) throw failure(database);
+
   const columns = Array.from({ length: c.sqlite3_column_count(statement) }, (_, column) => column);
   const changesBefore = c.sqlite3_total_changes(database);
   const rows: SqlValue[][] = [];
-  for (let code; (code = c.sqlite3_step(statement)) !== capi.SQLITE_DONE; ) {
+
+  for (;;) {
+    const code = c.sqlite3_step(statement);
+    if (code === capi.SQLITE_DONE) break;
     if (code !== capi.SQLITE_ROW) throw failure(database);
     rows.push(columns.map((column) => read(statement, column, hasBigInts)));
   }
+
   // SQLite counts only the steps from one row of a scan to the next.
   const scanSteps = c.sqlite3_stmt_status(statement, capi.SQLITE_STMTSTATUS_FULLSCAN_STEP, 0);
   return {
@@ -106,33 +115,36 @@ function run(database: number, statement: number, bindings: Bindable[], hasBigIn
   };
 }
 
-/** The next statement, which is 0 if there is none, and where the text goes on. */
-function prepare(database: number, text: number): [number, number] {
+/** Prepares the next statement, and returns pointers to it (0 if there is none) and to the rest of the SQL text. */
+function prepare(database: number, text: number): { statement: number; rest: number } {
   return withCopy(Buffer.alloc(8), (results) => {
-    if (functions().sqlite3_prepare_v2(database, text, -1, results, results + 4) !== sqlite.capi.SQLITE_OK)
+    if (functions().sqlite3_prepare_v2(database, text, -1, results, results + 4) !== sqlite.capi.SQLITE_OK) {
       throw failure(database);
+    }
     const written = memory(results, 8);
-    return [written.readUInt32LE(0), written.readUInt32LE(4)];
+    return { statement: written.readUInt32LE(0), rest: written.readUInt32LE(4) };
   });
 }
 
-/** The last statement gets the bindings, and gives the result. */
+/** Runs all statements in the text. The bindings apply to the last statement, whose result is returned. */
 export function query(database: number, sql: string, bindings: Bindable[], hasBigInts: boolean): QueryResult {
   return withCopy(sql, (start, length) => {
     for (let text = start; ; ) {
-      const [statement, rest] = prepare(database, text);
+      const { statement, rest } = prepare(database, text);
       if (statement === 0) return { columnNames: [], rows: [], rowsRead: 0, rowsWritten: 0 };
       try {
         const isLast = hasNoStatement(memory(rest, start + length - rest));
         const wanted = functions().sqlite3_bind_parameter_count(statement);
-        if (!isLast && wanted > 0)
+        if (!isLast && wanted > 0) {
           throw new Error("If a query has several SQL statements, only the last statement can have parameters.");
+        }
         if (isLast && wanted !== bindings.length) throw new Error("Wrong number of parameter bindings for SQL query.");
         const result = run(database, statement, isLast ? bindings : [], hasBigInts);
         if (isLast) return result;
       } finally {
         functions().sqlite3_finalize(statement);
       }
+
       text = rest;
     }
   });
@@ -149,5 +161,6 @@ function hasNoStatement(sql: Buffer): boolean {
       return false;
     }
   }
+
   return true;
 }

@@ -1,4 +1,5 @@
-// One side of an RPC session: its open calls, and the references that it has given and got.
+// One side of an RPC session between Durable Objects. It tracks the open calls, and the object references and streams
+// that it has exported to the other side or imported from it.
 //
 // A packet is a line of JSON, `[kind, id, …]`, and then a value. Each side numbers its own calls and references.
 
@@ -12,14 +13,17 @@ import { type Gate, StreamReceiver, StreamSender } from "./streams.js";
 import { access, dispose, type Invoke, referenceStub, retain } from "./stub.js";
 import { decode, encode } from "./values.js";
 
-/** The target that needs no reference: the object that the session leads to. */
+/** The id of the object that the session was opened to, which needs no exported reference. */
 const ROOT = 0;
 const ERROR_LENGTH_MAX = 256 * 1024;
 
 type Head =
   | ["call", id: number, target: number, path: string[]]
   | ["return" | "throw" | "release" | "chunk" | "end" | "taken", id: number];
-/** Serves a call, and calls `finish` with the result in the callee's scope, to which references in the result belong. */
+/**
+ * Serves a call. It calls `finish` with the result inside the callee's async context, because references in the result
+ * belong to the callee.
+ */
 type Serve = (path: string[], args: unknown[] | undefined, finish: (result: unknown) => Promise<void>) => Promise<void>;
 
 export function disconnected(code: number, reason: string): Error {
@@ -29,7 +33,7 @@ export function disconnected(code: number, reason: string): Error {
   });
 }
 
-/** Whatever was thrown arrives as an error, and always fits into a message. */
+/** Serializes any thrown value as an error that fits into one message. */
 export function writeError(thrown: unknown): string {
   const error =
     thrown instanceof Error ? thrown : Object.assign(new Error(errorText(thrown)), isPlain(thrown) && thrown);
@@ -37,7 +41,10 @@ export function writeError(thrown: unknown): string {
   return text.length <= ERROR_LENGTH_MAX ? text : serialize(new Error(errorText(error)));
 }
 
-/** Node begins to read a request that is copied. At the input gate, that read would block `blockConcurrencyWhile` from reading the copy. */
+/**
+ * Delivers the chunks of a stream argument in their own tick, bypassing the input gate. Node starts to read a request
+ * when it is copied. If that read waited at the gate, `blockConcurrencyWhile` could not read the copy.
+ */
 const inOwnTick: Gate = (arrival) => arrival.then(nextImmediate);
 
 export class Session {
@@ -120,7 +127,8 @@ export class Session {
   }
 
   async #call(target: number, path: string[], args: unknown[] | undefined): Promise<unknown> {
-    const id = (this.#count += 1);
+    this.#count += 1;
+    const id = this.#count;
     const result = new Deferred<unknown>();
     this.#sendValue(["call", id, target, path], args);
     this.#calls.set(id, result);
@@ -141,6 +149,7 @@ export class Session {
     } catch (error) {
       this.#send(["throw", id], writeError(error));
     }
+
     this.#answering.delete(id);
     stubs.forEach(dispose);
     this.#checkIdle();
@@ -157,7 +166,7 @@ export class Session {
     return decode(text, { importTarget: this.#importTarget, importStream: (id) => this.#importStream(id, gate) });
   }
 
-  /** Any object that is returned can be declared with `using`. */
+  /** Decodes a result, and makes it disposable, so that any returned object can be declared with `using`. */
   #decodeResult(text: string): unknown {
     const { value, stubs } = this.#decode(text, throughInputGate);
     if (typeof value !== "object" || value === null) return value;
@@ -169,21 +178,26 @@ export class Session {
   }
 
   readonly #exportTarget = (target: object): number => {
-    this.#exports.set((this.#count += 1), { target: retain(target), scope: currentScope() });
+    this.#count += 1;
+    this.#exports.set(this.#count, { target: retain(target), scope: currentScope() });
     return this.#count;
   };
 
   readonly #exportStream = (stream: ReadableStream): number => {
-    const id = (this.#count += 1);
+    this.#count += 1;
+    const id = this.#count;
     const sender = new StreamSender(stream);
+
     const end = (failure?: string) => {
       if (this.#exports.has(id)) this.#send(["end", id], failure);
       this.#releaseExport(id);
       this.#checkIdle();
     };
+
     this.#exports.set(id, sender);
     const pumping = sender.pump((chunk) => this.#exports.has(id) && this.#send(["chunk", id], chunk));
-    (currentScope().actor?.unlessAborted(pumping) ?? pumping).then(
+    const tracked = currentScope().actor?.unlessAborted(pumping) ?? pumping;
+    tracked.then(
       () => end(),
       (error: unknown) => end(writeError(error)),
     );

@@ -1,4 +1,5 @@
-// The two ends of a byte stream that is passed by RPC. The sender runs ahead by a window, so a short body needs no reader.
+// The two ends of a byte stream that is passed by RPC. The sender may be ahead of the reader by a fixed window, so a
+// short body is sent completely even if nobody reads it.
 
 import { Deferred } from "../../../deferred.js";
 import { toBuffer } from "../../encoding.js";
@@ -7,7 +8,7 @@ import { releaseWhenCollected } from "./stub.js";
 const WINDOW_BYTES = 1024 * 1024;
 const CHUNK_BYTES_MAX = 256 * 1024;
 
-/** Decides when a reader gets what has come. */
+/** Delays the delivery of a chunk until the reader may receive it. */
 export type Gate = (arrival: Promise<void>) => Promise<void>;
 
 export class StreamSender {
@@ -21,15 +22,23 @@ export class StreamSender {
 
   /** Resolves at the stream's end. */
   async pump(send: (chunk: string) => void): Promise<void> {
-    for (let next; !(next = await this.#reader.read()).done; ) {
-      if (!ArrayBuffer.isView(next.value) && !(next.value instanceof ArrayBuffer))
+    for (;;) {
+      const next = await this.#reader.read();
+      if (next.done) return;
+
+      if (!ArrayBuffer.isView(next.value) && !(next.value instanceof ArrayBuffer)) {
         throw new TypeError(
           "This ReadableStream did not return bytes. A stream that is sent over RPC must contain binary chunks, " +
             "such as Uint8Array.",
         );
+      }
+
       const bytes = toBuffer(next.value);
       for (let at = 0; at < bytes.length; at += CHUNK_BYTES_MAX) {
-        while (this.#ahead >= WINDOW_BYTES) await (this.#room = new Deferred()).promise;
+        while (this.#ahead >= WINDOW_BYTES) {
+          this.#room = new Deferred();
+          await this.#room.promise;
+        }
         this.#ahead += Math.min(CHUNK_BYTES_MAX, bytes.length - at);
         send(bytes.toString("base64", at, at + CHUNK_BYTES_MAX));
       }
@@ -63,20 +72,30 @@ export class StreamReceiver {
     this.#more?.resolve();
   }
 
-  /** The receiver does not refer to it, so a stream that nobody reads is collected and released. */
+  /**
+   * Returns the readable stream. The receiver keeps no reference to it, so a stream that nobody reads is
+   * garbage-collected and released.
+   */
   stream(gate: Gate, onTaken: (bytes: number) => void, release: () => void): ReadableStream<Uint8Array> {
     const pull = async (controller: ReadableStreamDefaultController<Uint8Array>) => {
-      await gate(
-        this.#chunks.length === 0 && !this.#ending ? (this.#more = new Deferred()).promise : Promise.resolve(),
-      );
+      let arrival = Promise.resolve();
+      if (this.#chunks.length === 0 && !this.#ending) {
+        this.#more = new Deferred();
+        arrival = this.#more.promise;
+      }
+
+      await gate(arrival);
+
       const chunk = this.#chunks.shift();
       if (!chunk) return this.#ending?.error === undefined ? controller.close() : controller.error(this.#ending.error);
+
       this.#unreported += chunk.length;
       controller.enqueue(chunk);
       if (this.#unreported < CHUNK_BYTES_MAX || this.#ending) return;
       onTaken(this.#unreported);
       this.#unreported = 0;
     };
+
     releaseWhenCollected.register(pull, release);
     return new ReadableStream({ pull, cancel: release }, { highWaterMark: 0 });
   }

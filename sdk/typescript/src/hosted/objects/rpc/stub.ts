@@ -1,15 +1,17 @@
-// Stubs: objects whose every property is a method or a property of something elsewhere.
+// Implements RPC stubs. A stub is a proxy that forwards every method call and property read to a remote object.
 
 import { isPlain } from "../../clone.js";
 import { promised } from "../../storage.js";
 
-/** Calls the method at `path`, or without `args` reads that property. */
+/** Calls the method at `path`. Without `args`, it reads that property instead. */
 export type Invoke = (path: string[], args?: unknown[]) => Promise<unknown>;
 
 /** Objects of its subclasses are passed by reference. */
 export class RpcTarget {}
 
-/** A call's result, or a stub's property. Libraries tell values apart by these three classes. */
+/**
+ * The type of a call's result or a stub's property. Libraries use this class and the next two to recognise RPC values.
+ */
 export class RpcPromise {}
 export class ServiceStub {}
 export class RpcStub {
@@ -22,7 +24,7 @@ export class RpcStub {
 }
 
 const invokers = new WeakMap<object, Invoke>();
-/** For references that the program drops without disposing of them. */
+/** Releases the references that the program drops without disposing of them. */
 export const releaseWhenCollected = new FinalizationRegistry<() => void>((release) => release());
 
 export const isStub = (value: unknown): boolean => invokers.has(value as object);
@@ -32,32 +34,35 @@ function member(invoke: Invoke, path: string[]): unknown {
     getPrototypeOf: () => RpcPromise.prototype,
     apply: (_target, _this, args: unknown[]) => pipelined(invoke(path, args)),
     get(_target, name) {
-      if (name === "then" || name === "catch" || name === "finally")
+      if (name === "then" || name === "catch" || name === "finally") {
         return (...handlers: []) => invoke(path)[name as "then"](...handlers);
+      }
       if (name === Symbol.dispose) return () => void invoke(path).then(dispose, () => undefined);
       return typeof name === "string" ? member(invoke, [...path, name]) : undefined;
     },
   });
 }
 
-/** A result whose members can be used before it is awaited. */
+/** Wraps a result, so that its members can be used before it is awaited. */
 function pipelined(result: Promise<unknown>): unknown {
   return member((path, args) => result.then((value) => access(value, path, args)), []);
 }
 
-/** @param local Has the members that stay on this side. If it is a function, the stub can be called. */
+/** @param local The members that are not forwarded. If it is a function, the stub can be called. */
 export function stubOf(invoke: Invoke, local: object): object {
   const isLocal = (name: string) =>
     (typeof local === "function" ? name === "dup" : Object.hasOwn(local, name)) ||
     name in Object.prototype ||
     name === "then" ||
     name === "toJSON";
+
   const stub = new Proxy(local, {
     getPrototypeOf: () => (typeof local === "function" ? RpcStub : ServiceStub).prototype,
     apply: (_target, _this, args: unknown[]) => pipelined(invoke([], args)),
     get: (_target, name): unknown =>
       typeof name === "symbol" || isLocal(name) ? Reflect.get(local, name) : member(invoke, [name]),
   });
+
   invokers.set(stub, invoke);
   return stub;
 }
@@ -70,9 +75,12 @@ export function referenceStub(invoke: Invoke, release: () => void): object {
     let isDisposed = false;
     count += 1;
     const disposeOnce = () => {
-      if (!isDisposed && (count -= 1) === 0 && releaseWhenCollected.unregister(invoke)) release();
+      if (isDisposed) return;
       isDisposed = true;
+      count -= 1;
+      if (count === 0 && releaseWhenCollected.unregister(invoke)) release();
     };
+
     const invokeUnlessDisposed: Invoke = (path, args) =>
       isDisposed ? Promise.reject(new Error("RPC stub used after being disposed.")) : invoke(path, args);
     return stubOf(
@@ -80,10 +88,11 @@ export function referenceStub(invoke: Invoke, release: () => void): object {
       Object.assign(() => undefined, { dup, [Symbol.dispose]: disposeOnce }),
     );
   };
+
   return dup();
 }
 
-/** The same target under a reference that can be disposed of separately. */
+/** Returns a reference to the same target that can be disposed of separately. */
 export const retain = (target: object): object =>
   isStub(target) && typeof target === "function" ? (target as unknown as { dup(): object }).dup() : target;
 
@@ -91,14 +100,14 @@ export function dispose(value: unknown): void {
   (value as Partial<Disposable> | undefined)?.[Symbol.dispose]?.();
 }
 
-/** The fields of a class's object are private; its methods and getters are not. */
+/** Whether RPC may access a member. The methods and getters of a class instance are exposed, but its fields are not. */
 function isExposed(owner: unknown, name: string): owner is Record<string, unknown> {
   if (isPlain(owner) || Array.isArray(owner) || typeof owner === "function") return Object.hasOwn(owner, name);
   if (typeof owner !== "object" || owner === null || name === "constructor" || name === "__proto__") return false;
   return name in Object.getPrototypeOf(owner) && !(name in Object.prototype);
 }
 
-/** Does what a stub of `target` was asked. */
+/** Performs on `target` the method call or property read that a stub has forwarded. */
 export function access(target: unknown, path: string[], args: unknown[] | undefined): unknown {
   let owner: unknown;
   for (const [depth, name] of path.entries()) {
@@ -107,6 +116,7 @@ export function access(target: unknown, path: string[], args: unknown[] | undefi
     owner = target;
     target = target[name];
   }
+
   if (!args) return typeof target === "function" && owner && !isStub(target) ? target.bind(owner) : target;
   if (typeof target !== "function") throw new TypeError(`"${path.join(".")}" is not a function.`);
   return Reflect.apply(target, owner, args);

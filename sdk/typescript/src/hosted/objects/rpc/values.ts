@@ -1,4 +1,5 @@
-// What RPC can carry beyond structured clone: HTTP messages by value, and streams, functions and targets by reference.
+// Encodes the values that RPC supports beyond structured clone. HTTP messages are passed by value, and streams,
+// functions and RPC targets by reference.
 
 import { deserialize, serialize } from "../../clone.js";
 import { headOf } from "../../http.js";
@@ -68,7 +69,7 @@ export function encode(root: unknown, { exportTarget, exportStream }: Exporter):
   });
 }
 
-/** Also gives the stubs in it, which their receiver disposes of. */
+/** Decodes a value. It also returns the stubs in the value, which the caller must dispose of. */
 export function decode(text: string, { importTarget, importStream }: Importer): { value: unknown; stubs: object[] } {
   const stubs: object[] = [];
   const value = deserialize(text, {
@@ -82,5 +83,6 @@ export function decode(text: string, { importTarget, importStream }: Importer): 
     Request: (parts: [string, RequestInit]) => new Request(...parts),
     Response: (parts: [ReadableStream | null, ResponseInit]) => new Response(...parts),
   });
+
   return { value, stubs };
 }
