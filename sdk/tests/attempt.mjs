@@ -3,7 +3,7 @@
 import { Attempt } from "../typescript/dist/worker/attempt.js";
 import { callHandler } from "../typescript/dist/worker/consumer.js";
 import { supervise } from "../typescript/dist/worker/supervisor.js";
-import { taskOf } from "../typescript/dist/worker/task.js";
+import { createWorkerTask } from "../typescript/dist/worker/task.js";
 
 /** The handler gets the attempt as its second argument. `end` is the last request, and `completed` names the records. */
 export async function runAttempt(handler, { middleware, timeoutMs } = {}) {
@@ -12,7 +12,7 @@ export async function runAttempt(handler, { middleware, timeoutMs } = {}) {
   const transport = { send, needsSlot: true, containsUncaught: true, reportFailure() {} };
   const attempt = new Attempt(transport, { task: { id: "task" }, attempt: 1, last_seq: 0 });
   const registration = { capability: "job", handler: (task) => handler(task, attempt), middleware };
-  const task = taskOf(attempt);
+  const task = createWorkerTask(attempt);
   await supervise(attempt, () => callHandler(registration, task), timeoutMs);
   const records = sent.flatMap(({ records = [] }) => records);
   return {

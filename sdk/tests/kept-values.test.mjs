@@ -2,7 +2,11 @@
 
 import assert from "node:assert/strict";
 import { test } from "node:test";
-import { keepPrivate, keepShared, restorePrivate } from "../typescript/dist/hosted/kept-values.js";
+import {
+  encodeConnectionState,
+  encodeSharedState,
+  decodeConnectionState,
+} from "../typescript/dist/hosted/kept-values.js";
 import { SharedState } from "../typescript/dist/hosted/shared-state.js";
 
 const BYTES_MAX = 16 * 1024;
@@ -39,7 +43,7 @@ test("a connection's state is plain JSON, which older hosts read, unless that wo
   })();
   for (const given of [user, { a: user, b: [user] }, new Money(), { price: new Decimal() }, { own }]) {
     const json = JSON.parse(JSON.stringify(given));
-    assert.deepEqual(keepPrivate(given, BYTES_MAX), { stored: json, value: json });
+    assert.deepEqual(encodeConnectionState(given, BYTES_MAX), { stored: json, value: json });
   }
 });
 
@@ -57,9 +61,9 @@ test("a connection's state keeps what JSON would lose, before and after a sleep"
   ];
   const cases = [...kept.map((value) => [value, value]), [new Set([new Money()]), new Set([{ cents: 5 }])]];
   for (const [given, expected] of cases) {
-    const { stored, value } = keepPrivate(given, BYTES_MAX);
+    const { stored, value } = encodeConnectionState(given, BYTES_MAX);
     assert.deepEqual(value, expected);
-    assert.deepEqual(restorePrivate(JSON.parse(JSON.stringify(stored))), expected);
+    assert.deepEqual(decodeConnectionState(JSON.parse(JSON.stringify(stored))), expected);
   }
 });
 
@@ -83,5 +87,5 @@ test("a Set in initialState gives one warning for its class, and no error", (t) 
 });
 
 test("half of an emoji in the shared state is at once what it will be after a sleep", () => {
-  assert.deepEqual(keepShared({ cut: "a😀".slice(0, 2) }, BYTES_MAX).value, { cut: "a\ufffd" });
+  assert.deepEqual(encodeSharedState({ cut: "a😀".slice(0, 2) }, BYTES_MAX).value, { cut: "a\ufffd" });
 });

@@ -16,11 +16,11 @@ function shuffled(items, below) {
 }
 
 /** Begins a step for each argument. The new ones that `ends` picks return theirs. Returns what the others had recorded. */
-function attempt(server, args, { isAnchored = true, ends = () => true } = {}) {
+function attempt(server, args, { isStartDeterministic = true, ends = () => true } = {}) {
   const replay = server.claim();
-  const scopes = args.map((argument) => replay.enter(replay.root, mail(argument), isAnchored));
-  // As in the library, a step in doubt waits until its namesakes have begun.
-  for (const hasWaited of [false, true]) for (const scope of scopes) replay.recognise(scope, hasWaited);
+  const scopes = args.map((argument) => replay.enter(replay.root, mail(argument), isStartDeterministic));
+  // As in the library, a step in doubt waits until the other steps of its name have begun.
+  for (const hasWaited of [false, true]) for (const scope of scopes) replay.matchRecord(scope, hasWaited);
   assert.equal(new Set(scopes.map(({ key }) => key)).size, args.length);
   const recorded = scopes.map(({ key }) => replay.records.get(key)?.result);
   scopes.forEach((scope, place) => {
@@ -30,14 +30,14 @@ function attempt(server, args, { isAnchored = true, ends = () => true } = {}) {
   return recorded;
 }
 
-for (const isAnchored of [true, false]) {
-  const how = isAnchored ? "together" : "after other work";
+for (const isStartDeterministic of [true, false]) {
+  const how = isStartDeterministic ? "together" : "after other work";
 
   test(`steps that begin ${how} get their own records in another order`, () => {
     const server = new Server();
-    attempt(server, ["a", "b", "c"], { isAnchored, ends: (to) => to !== "b" });
-    assert.deepEqual(attempt(server, ["b", "c", "a"], { isAnchored }), [undefined, "c", "a"]);
-    assert.deepEqual(attempt(server, ["c", "a", "b"], { isAnchored }), ["c", "a", "b"]);
+    attempt(server, ["a", "b", "c"], { isStartDeterministic, ends: (to) => to !== "b" });
+    assert.deepEqual(attempt(server, ["b", "c", "a"], { isStartDeterministic }), [undefined, "c", "a"]);
+    assert.deepEqual(attempt(server, ["c", "a", "b"], { isStartDeterministic }), ["c", "a", "b"]);
   });
 
   test(`steps with distinct arguments that begin ${how} never get another's record, in any order`, () => {
@@ -49,7 +49,11 @@ for (const isAnchored of [true, false]) {
         const args = shuffled(all, below);
         const stored = [...server.records.values()].map(({ result }) => result);
         const expected = args.map((to) => (stored.includes(to) ? to : undefined));
-        assert.deepEqual(attempt(server, args, { isAnchored, ends: () => below(3) === 0 }), expected, `seed ${seed}`);
+        assert.deepEqual(
+          attempt(server, args, { isStartDeterministic, ends: () => below(3) === 0 }),
+          expected,
+          `seed ${seed}`,
+        );
       }
     }
   });
@@ -65,8 +69,8 @@ test("steps with equal arguments have a record each, unless their order can vary
   const [fixed, varying] = [new Server(), new Server()];
   attempt(fixed, ["a", "a"]);
   assert.deepEqual(attempt(fixed, ["a", "a", "a"]), ["a", "a", undefined]);
-  attempt(varying, ["a", "a"], { isAnchored: false });
-  assert.throws(() => attempt(varying, ["a", "a"], { isAnchored: false }), ReplayDiverged);
+  attempt(varying, ["a", "a"], { isStartDeterministic: false });
+  assert.throws(() => attempt(varying, ["a", "a"], { isStartDeterministic: false }), ReplayDiverged);
 });
 
 test("a replay stops when a step comes whose record another has taken by its argument", () => {

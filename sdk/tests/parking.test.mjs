@@ -5,7 +5,7 @@ import { test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
 import { Attempt } from "../typescript/dist/worker/attempt.js";
 import { supervise } from "../typescript/dist/worker/supervisor.js";
-import { taskOf } from "../typescript/dist/worker/task.js";
+import { createWorkerTask } from "../typescript/dist/worker/task.js";
 
 const REFUSALS = {
   budget: { reason: "budget_spent", wait_ms: 3_600_000 },
@@ -20,7 +20,7 @@ async function sleepMsAfter(refusals, onRequest = () => {}) {
   const sent = {};
   const transport = { api: { request }, needsSlot: true, send: async (action, fields) => (sent[action] = fields) };
   const attempt = new Attempt(transport, { task: { id: "parent" }, attempt: 1, last_seq: 0 });
-  await supervise(attempt, () => Promise.all(refusals.map((name) => taskOf(attempt).call(name))));
+  await supervise(attempt, () => Promise.all(refusals.map((name) => createWorkerTask(attempt).call(name))));
   return sent.release.sleep_ms;
 }
 
@@ -33,7 +33,7 @@ test("a task that waits for both its budget and room among its children takes th
 test("a task is not parked during a request that the end of another child has started", async () => {
   let requests = 0;
   const endChildDuringHold = async ({ children }) => {
-    if (++requests === 1) setImmediate(() => children.noteEnd());
+    if (++requests === 1) setImmediate(() => children.onChildEnded());
     else await sleep(100);
   };
   assert.equal(await sleepMsAfter(["budget", "room"], endChildDuringHold), 5_000);

@@ -38,7 +38,7 @@ function* runBody(attempt, scope, body) {
     }
   }
   replay.checkOutput(scope);
-  assert.deepEqual(replay.leaveBehind(scope), []);
+  assert.deepEqual(replay.flagUnreached(scope), []);
 }
 
 function* runStep(attempt, scope, { result, body }) {

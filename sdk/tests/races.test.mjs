@@ -3,24 +3,26 @@
 import assert from "node:assert/strict";
 import { readFileSync } from "node:fs";
 import { test } from "node:test";
-import { join } from "../typescript/dist/worker/contenders.js";
+import { joinRace } from "../typescript/dist/worker/contenders.js";
 import { Records } from "../typescript/dist/worker/records.js";
 
 const CASES = JSON.parse(readFileSync(new URL("races.json", import.meta.url), "utf8"));
 
 function run(actions) {
-  const [open, started] = [new Map(), new Map()];
+  const open = new Map();
+  const started = new Map();
   let records = new Records([]);
-  function contenderOf(key, now) {
+  function participantOf(key, now) {
     if (key && !open.has(key)) {
       const [, parent, name] = key.match(/(.*)\/(.*)/);
-      open.set(key, join(contenderOf(parent, now), name.length > 1 ? name : "branch", key, records, now));
+      open.set(key, joinRace(participantOf(parent, now), name.length > 1 ? name : "branch", key, records, now));
       started.set(key, now);
     }
     return open.get(key);
   }
   for (const [now, action, key, value] of actions) {
-    const [own, since] = [contenderOf(key, now), started.get(key)];
+    const own = participantOf(key, now);
+    const since = started.get(key);
     const perform = {
       begin() {},
       recorded: () => (records = new Records([{ key, number: 1, revision: 1 }])),
@@ -29,9 +31,9 @@ function run(actions) {
       timer: () => own.hold(own.positionOf(value), since),
       backoff() {
         own.backoff = { at: own.position(value).time, until: value, since };
-        own.hasNews = () => false;
+        own.mayHaveEnded = () => false;
       },
-      outside: () => own.noteOutsideEnd(value, now),
+      outside: () => own.recordOutsideWaitEnd(value, now),
       finish: () => own.finish(now),
       run() {
         own.end = own.position(now);
@@ -45,7 +47,10 @@ function run(actions) {
       "is at": () => assert.equal(own.position(now).time, value),
       "counts from": () => assert.equal(own.timerStart(now), value),
       "is held for": () =>
-        assert.equal(Math.max(...[...own.rivals()].map((rival) => rival.delayMs(own, now, false))), value),
+        assert.equal(
+          Math.max(...[...own.competitors()].map((competitor) => competitor.delayMs(own, now, false))),
+          value,
+        ),
     };
     perform[action]();
   }

@@ -66,12 +66,12 @@ function run(actions) {
       if (replay.records.hasPending || !replay.logs.isEmpty) replay.save();
     },
     cannot_commit: (key) => assert.ok(!replay.mayCommit(scopes[key])),
-    fail: (key) => replay.noteFailure(scopes[key], FAILURE, { error: {} }),
+    fail: (key) => replay.recordFailure(scopes[key], FAILURE, { error: {} }),
     wait: (key) => replay.setWait(scopes[key], { until: 1 }),
     leave: (key) => replay.leave(scopes[key]),
     prepare_retry: (keys) => assert.deepEqual(keysOf(replay.failures.prepareRetry(FAILURE, replay.root)), keys),
     leave_behind(key, expected) {
-      const names = replay.leaveBehind(scopes[key]).map(({ name }) => name);
+      const names = replay.flagUnreached(scopes[key]).map(({ name }) => name);
       assert.deepEqual(names, expected);
     },
     check_output: (key) => replay.checkOutput(scopes[key]),

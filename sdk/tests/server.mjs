@@ -11,10 +11,10 @@ export function operationOf(name, digest = "?") {
   return { name, kind: "step", label: name.slice("step:".length), digest, recognition: "step" };
 }
 
-/** Begins an operation that does not wait for its namesakes. */
-export function begin(replay, parent, operation, isAnchored = true) {
-  const scope = replay.enter(parent, operation, isAnchored);
-  assert.ok(replay.recognise(scope, true));
+/** Begins an operation that does not wait for other operations of its name. */
+export function begin(replay, parent, operation, isStartDeterministic = true) {
+  const scope = replay.enter(parent, operation, isStartDeterministic);
+  assert.ok(replay.matchRecord(scope, true));
   return scope;
 }
 

@@ -7,7 +7,7 @@ import { hostFile, loadFile } from "./hosted/agent-file.js";
 import { errorText } from "./hosted/encoding.js";
 import { type Host, version } from "./hosted/host.js";
 import type { Fetch, Server } from "./hosted/project/server.js";
-import { containStrays } from "./hosted/strays.js";
+import { containUncaughtErrors } from "./hosted/strays.js";
 
 const USAGE = `Hosts agents. MUSTER_URL and MUSTER_KEY come from the environment or ./.env.
 
@@ -35,7 +35,7 @@ const PROJECT_OPTIONS = ["config", "env", "bindings", "prefix", "sleep-after-ms"
 function readArguments() {
   const text = { type: "string" } as const;
   const flag = { type: "boolean" } as const;
-  const ofProject = {
+  const projectOptions = {
     config: { ...text, short: "c" },
     env: { ...text, short: "e" },
     bindings: text,
@@ -46,7 +46,7 @@ function readArguments() {
   return parseArgs({
     allowPositionals: true,
     options: {
-      ...ofProject,
+      ...projectOptions,
       as: { ...text, multiple: true },
       slots: text,
       listen: text,
@@ -58,7 +58,7 @@ function readArguments() {
 
 type Options = ReturnType<typeof readArguments>["values"];
 
-interface Started {
+interface StartedHost {
   host: Host;
   /** The handler for the host's own port, if it has one. */
   fetch?: Fetch;
@@ -74,7 +74,7 @@ function numberOf(options: Options, name: "slots" | "sleep-after-ms"): number | 
 }
 
 /** The modules for Cloudflare projects are imported only here, so that other hosts start faster. */
-async function startProject(options: Options, loneFile?: string): Promise<Started> {
+async function startProject(options: Options, loneFile?: string): Promise<StartedHost> {
   const [{ findConfig, readConfig }, { Project }] = await Promise.all([
     import("./hosted/project/config.js"),
     import("./hosted/project/project.js"),
@@ -109,7 +109,7 @@ async function startProject(options: Options, loneFile?: string): Promise<Starte
   return { ...(await project.start()), port: "dev" in config ? config.dev.port : undefined };
 }
 
-async function startFile(options: Options, file: string): Promise<Started> {
+async function startFile(options: Options, file: string): Promise<StartedHost> {
   const exported = await loadFile(file);
   if (!exported) {
     if (!options.config) {
@@ -133,7 +133,7 @@ async function startFile(options: Options, file: string): Promise<Started> {
  * port.
  */
 async function serve(
-  { host, fetch, port = DEFAULT_PORT }: Started,
+  { host, fetch, port = DEFAULT_PORT }: StartedHost,
   listen: string | undefined,
 ): Promise<Server | undefined> {
   if (!fetch) return undefined;
@@ -172,7 +172,7 @@ async function main(): Promise<void> {
   const { host } = started;
 
   // All code in this process belongs to agents, so even an exception that has lost its async context must not end it.
-  containStrays();
+  containUncaughtErrors();
   process.on("uncaughtException", () => undefined);
 
   // Logging the error of a closed pipe to that pipe would loop forever.

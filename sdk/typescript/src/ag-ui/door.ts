@@ -3,8 +3,8 @@
 
 import { pathOf } from "../client/api.js";
 import { NotFound } from "../client/errors.js";
-import { type Exchange, interrupted } from "../react/responses.js";
-import { patiently, type UserClient } from "../react/user-client.js";
+import { type PendingRequest, interrupted } from "../react/responses.js";
+import { withRetries, type UserClient } from "../react/user-client.js";
 
 export interface RunEvent {
   type: string;
@@ -24,22 +24,22 @@ export interface RunInput {
 }
 
 /** Resolves once the server has accepted the run. Retrying is safe, because the server recognises a run by its id. */
-export async function openRun(client: UserClient, target: string, input: RunInput): Promise<Exchange> {
-  const sending = { method: "POST", body: input, accept: "text/event-stream" };
-  const exchange = await patiently(() => client.open(`/ag-ui/${encodeURIComponent(target)}?replay=true`, sending));
-  if (!exchange) throw interrupted();
-  return exchange;
+export async function openRun(client: UserClient, target: string, input: RunInput): Promise<PendingRequest> {
+  const options = { method: "POST", body: input, accept: "text/event-stream" };
+  const request = await withRetries(() => client.open(`/ag-ui/${encodeURIComponent(target)}?replay=true`, options));
+  if (!request) throw interrupted();
+  return request;
 }
 
 /**
  * Yields a run's events up to its last one. Throws `Unavailable` if the stream is interrupted earlier, and the signal's
  * reason if it aborts.
  */
-export async function* eventsOf(exchange: Exchange, signal: AbortSignal): AsyncGenerator<RunEvent, void> {
-  signal.addEventListener("abort", exchange.close);
+export async function* eventsOf(request: PendingRequest, signal: AbortSignal): AsyncGenerator<RunEvent, void> {
+  signal.addEventListener("abort", request.close);
   try {
     signal.throwIfAborted();
-    for await (const batch of exchange.events()) {
+    for await (const batch of request.events()) {
       for (const { data } of batch) {
         const event = JSON.parse(data) as RunEvent;
         if (event.type === "RUN_ERROR" && event.code === "stream_interrupted") throw interrupted();
@@ -53,8 +53,8 @@ export async function* eventsOf(exchange: Exchange, signal: AbortSignal): AsyncG
     signal.throwIfAborted();
     throw error;
   } finally {
-    signal.removeEventListener("abort", exchange.close);
-    exchange.close();
+    signal.removeEventListener("abort", request.close);
+    request.close();
   }
 }
 
@@ -74,15 +74,16 @@ export function asResponse(events: AsyncGenerator<RunEvent, void>): Response {
 }
 
 /** Sends a request about a thread's conversation. Returns `undefined` if the thread has no turn yet. */
-export async function askThread<Data>(
+export async function requestConversation<Data>(
   client: UserClient,
   threadId: string,
   method: string,
   rest = "",
 ): Promise<Data | undefined> {
-  const sending = { method, ...(method === "POST" && { body: {} }) };
+  const options = { method, ...(method === "POST" && { body: {} }) };
   try {
-    return (await patiently(() => client.json<{ data: Data }>(pathOf("conversations", threadId) + rest, sending))).data;
+    return (await withRetries(() => client.json<{ data: Data }>(pathOf("conversations", threadId) + rest, options)))
+      .data;
   } catch (error) {
     if (error instanceof NotFound && error.code === "not_found") return undefined;
     throw error;

@@ -17,18 +17,18 @@ export const asJson = <Value>(value: Value): Value =>
 const LEVELS_MAX = 50;
 
 /** Replaces the values in plain JSON that are nested too deeply for the server with their JSON text. */
-export function flattened(value: unknown, levels = LEVELS_MAX): unknown {
+export function limitDepth(value: unknown, levels = LEVELS_MAX): unknown {
   if (typeof value !== "object" || value === null) return value;
   if (levels === 0) return JSON.stringify(value);
-  if (Array.isArray(value)) return value.map((item) => flattened(item, levels - 1));
-  return Object.fromEntries(Object.entries(value).map(([name, item]) => [name, flattened(item, levels - 1)]));
+  if (Array.isArray(value)) return value.map((item) => limitDepth(item, levels - 1));
+  return Object.fromEntries(Object.entries(value).map(([name, item]) => [name, limitDepth(item, levels - 1)]));
 }
 
 /** Converts a tool's result for use in a part. */
-export const displayable = (value: unknown): unknown => flattened(asJson(value));
+export const displayable = (value: unknown): unknown => limitDepth(asJson(value));
 
 /** It must be updated only outside steps, so that a replay reaches the same state. */
-export class Calls {
+export class ToolCallTracker {
   readonly #incomplete = new Set<string>();
   readonly #withoutResult = new Set<string>();
 
@@ -47,19 +47,19 @@ export class Calls {
   }
 
   /** Marks a call as having a result, and returns whether it had none before. */
-  noteResult(id: string): boolean {
+  markResult(id: string): boolean {
     return this.#withoutResult.delete(id);
   }
 
   /**
    * Returns the parts of the model's latest response, and of the results after it, that the stream does not have yet.
    */
-  restOf(responses: ModelMessage[]): Part[] {
+  missingParts(responses: ModelMessage[]): Part[] {
     const start = responses.findLastIndex(({ role }) => role === "assistant");
     return responses.slice(Math.max(start, 0)).flatMap(({ role, content }) =>
       (typeof content === "string" ? [] : content).flatMap((part): Part[] => {
         if (part.type === "tool-call") return this.complete(part.toolCallId, part.toolName, part.input);
-        if (role !== "tool" || part.type !== "tool-result" || !this.noteResult(part.toolCallId)) return [];
+        if (role !== "tool" || part.type !== "tool-result" || !this.markResult(part.toolCallId)) return [];
         return [{ type: "tool_result", call: part.toolCallId, ...resultOf(part) }];
       }),
     );

@@ -32,15 +32,15 @@ const messageOf = (error: unknown): string => asText(isFields(error) ? (error.me
 const fieldsOf = (error: unknown): object =>
   error instanceof Error ? { cause: error, ...error, name: error.name } : { cause: error, name: "ProviderError" };
 
-export const asFinal = (error: unknown): unknown =>
+export const asFatal = (error: unknown): unknown =>
   isForMuster(error) ? error : Object.assign(new AgentFailed(messageOf(error)), fieldsOf(error));
 
 /**
  * Rethrows an error, as fatal if it comes from the AI SDK. The application's own errors, for example from
  * `prepareStep`, are retried like any error in a handler.
  */
-export function finalIfOfSdk(error: unknown): never {
-  throw ai.AISDKError.isInstance(error) && !ai.DownloadError.isInstance(error) ? asFinal(error) : error;
+export function throwFatalIfSdkError(error: unknown): never {
+  throw ai.AISDKError.isInstance(error) && !ai.DownloadError.isInstance(error) ? asFatal(error) : error;
 }
 
 /** Providers nest their error object in different ways. */
@@ -56,14 +56,14 @@ function retryAfterMs({ "retry-after-ms": ms, "retry-after": after }: Fields): n
 }
 
 /** Converts a model's error into the error that its step throws. An error within a stream arrives as plain data. */
-export function ofModel(error: unknown): unknown {
-  if (!isFields(error)) return asFinal(error);
+export function classifyModelError(error: unknown): unknown {
+  if (!isFields(error)) return asFatal(error);
   const { isRetryable = !(error instanceof Error), responseHeaders } = error;
-  if (!isRetryable || hasPermanentCode(error)) return asFinal(error);
+  if (!isRetryable || hasPermanentCode(error)) return asFatal(error);
 
   const afterMs = retryAfterMs(isFields(responseHeaders) ? responseHeaders : {});
-  const isTimed = afterMs >= 0 && afterMs < RETRY_AFTER_MS_MAX;
-  const retried = isTimed ? new ProviderBusy(afterMs, messageOf(error)) : new Error(messageOf(error));
+  const hasUsableDelay = afterMs >= 0 && afterMs < RETRY_AFTER_MS_MAX;
+  const retried = hasUsableDelay ? new ProviderBusy(afterMs, messageOf(error)) : new Error(messageOf(error));
   return Object.assign(retried, fieldsOf(error));
 }
 

@@ -29,9 +29,9 @@ export function filesOf(output: ModelOutput | undefined): Part[] {
 
 /** A replacer for `JSON.stringify`. The AI SDK accepts base64 wherever a file has bytes. */
 export function bytesAsBase64(this: Fields, name: string, item: unknown): unknown {
-  const given = this[name];
-  const isOfFile = (name === "data" || name === "image") && typeof this.type === "string";
-  return isOfFile && (given instanceof Uint8Array || given instanceof ArrayBuffer) ? base64(given) : item;
+  const original = this[name];
+  const isFileContent = (name === "data" || name === "image") && typeof this.type === "string";
+  return isFileContent && (original instanceof Uint8Array || original instanceof ArrayBuffer) ? base64(original) : item;
 }
 
 /** Restores the `URL` objects in a chunk or a message part, because the AI SDK does not accept them as strings. */

@@ -8,10 +8,10 @@ import type { Json } from "../client/values.js";
 import { warn } from "../worker/attempt.js";
 import { Fatal } from "../worker/errors.js";
 import type { WorkerTask } from "../worker/task.js";
-import { finalIfOfSdk } from "./errors.js";
+import { throwFatalIfSdkError } from "./errors.js";
 import { readMessages } from "./memory.js";
 import { answersTo } from "./questions.js";
-import { type Approver, currentRun, Run } from "./run.js";
+import { type Approver, currentRun, AgentRun } from "./run.js";
 import { type AgentSettings, type Result, type Settings, starterOf } from "./settings.js";
 import { Steering } from "./steering.js";
 import { checkedSummary, summarise, type Summary, type SummaryOptions } from "./summary.js";
@@ -113,50 +113,55 @@ export function run<TOOLS extends ai.ToolSet, CONTEXT extends Context = Context,
 export async function run(task: WorkerTask<unknown>, agent: object, options: object = {}): Promise<Json> {
   if (!("isStepCount" in ai)) throw new Fatal("muster-agents/ai-sdk needs version 7 of the package 'ai'");
   const isAgent = "stream" in agent;
-  const given = (isAgent ? options : { ...agent, ...options }) as Settings & RunOptions;
-  const { approver, cost, quiet, memory, summary, steering: isSteered, prompt, messages, ...settings } = given;
+  const allOptions = (isAgent ? options : { ...agent, ...options }) as Settings & RunOptions;
+  const { approver, cost, quiet, memory, summary, steering: isSteered, prompt, messages, ...settings } = allOptions;
   const { id, instructions } = isAgent ? ((agent as ai.ToolLoopAgent).settings ?? {}) : { id: undefined, ...settings };
   const input = prompt ?? messages;
 
-  const own = new Run(task, approver, quiet, cost);
-  const steering = isSteered ? new Steering(own) : undefined;
-  const start = starterOf(own, isAgent ? agent : undefined, settings, input === undefined, steering);
+  const agentRun = new AgentRun(task, approver, quiet, cost);
+  const steering = isSteered ? new Steering(agentRun) : undefined;
+  const start = starterOf(agentRun, isAgent ? agent : undefined, settings, input === undefined, steering);
 
-  const byDefault = input === undefined ? `ai-sdk${id ? `:${id}` : ""}` : null;
-  const name = own.isInStep || memory === null ? null : (memory ?? byDefault);
-  const shortening = summary ? checkedSummary(summary, name !== null) : undefined;
+  const defaultMemoryName = input === undefined ? `ai-sdk${id ? `:${id}` : ""}` : null;
+  const memoryName = agentRun.isInStep || memory === null ? null : (memory ?? defaultMemoryName);
+  const summaryOptions = summary ? checkedSummary(summary, memoryName !== null) : undefined;
   const identity = [id, instructions ?? settings.system, input, settings.options];
-  const [, { said, keep }] = await Promise.all([own.begin(identity), readMessages(task, name, input)]);
+  const [, { messages: history, save: saveHistory }] = await Promise.all([
+    agentRun.begin(identity),
+    readMessages(task, memoryName, input),
+  ]);
 
-  if (shortening) {
-    const ofAgent: AgentSettings = { ...(isAgent && (agent as { settings?: Settings }).settings), ...settings };
+  if (summaryOptions) {
+    const agentSettings: AgentSettings = { ...(isAgent && (agent as { settings?: Settings }).settings), ...settings };
     // These hooks may choose a tenant's model, key or region, and the summary's request does not pass through them.
-    if (!shortening.model && (ofAgent.prepareCall || ofAgent.prepareStep)) {
+    if (!summaryOptions.model && (agentSettings.prepareCall || agentSettings.prepareStep)) {
       throw new Fatal(
         "Muster cannot tell which model should write summaries, because this agent has a `prepareCall` or " +
           "`prepareStep` hook. To choose the model, pass summary: { model }",
       );
     }
-    await summarise(said, shortening, (older) => writeSummary(own, identity, shortening, ofAgent, older));
+    await summarise(history, summaryOptions, (older) =>
+      writeSummary(agentRun, identity, summaryOptions, agentSettings, older),
+    );
   }
 
   // An agent's `prepareCall` may read `prompt`.
-  const first = name === null && prompt !== undefined ? { prompt } : { messages: [...said] };
-  const output = await currentRun.run(own, async () => {
+  const first = memoryName === null && prompt !== undefined ? { prompt } : { messages: [...history] };
+  const output = await currentRun.run(agentRun, async () => {
     let call: Settings = first;
     for (;;) {
-      const result = await finish(own, await start(call));
+      const result = await readToEnd(agentRun, await start(call));
       const added = await result.responseMessages;
-      said.push(...(steering?.mergeInto(added) ?? added));
-      await own.showRest(added);
-      const answers = await answersTo(own, await result.finalStep);
-      if (answers.length === 0) return Promise.resolve(result.output).catch(finalIfOfSdk);
-      said.push({ role: "tool", content: answers });
-      call = { messages: [...said] };
+      history.push(...(steering?.mergeInto(added) ?? added));
+      await agentRun.writeMissingParts(added);
+      const answers = await answersTo(agentRun, await result.finalStep);
+      if (answers.length === 0) return Promise.resolve(result.output).catch(throwFatalIfSdkError);
+      history.push({ role: "tool", content: answers });
+      call = { messages: [...history] };
     }
   });
 
-  keep();
+  saveHistory();
   return output;
 }
 
@@ -175,19 +180,24 @@ export function currentTask<Input = Json>(): WorkerTask<Input> {
  * Requests a summary in a separate quiet run, so that the request is recorded and its usage is counted like any other.
  */
 async function writeSummary(
-  outer: Run,
+  outer: AgentRun,
   identity: unknown[],
   summary: Summary,
   { model, headers, providerOptions, maxRetries, timeout, abortSignal }: Settings,
   messages: ai.ModelMessage[],
 ): Promise<string | undefined> {
-  const own = new Run(outer.task, outer.approver, true, outer.cost);
-  await own.begin(["summary", ...identity]);
+  const agentRun = new AgentRun(outer.task, outer.approver, true, outer.cost);
+  await agentRun.begin(["summary", ...identity]);
 
   // The agent's headers are not sent to another model, because they may contain a key for the agent's provider.
-  const ofModel = summary.model ? { model: summary.model } : { model, headers, providerOptions };
-  const start = starterOf(own, undefined, { ...ofModel, maxRetries, timeout, abortSignal } as Settings, true);
-  const result = await currentRun.run(own, async () => finish(own, await start({ messages })));
+  const modelSettings = summary.model ? { model: summary.model } : { model, headers, providerOptions };
+  const start = starterOf(
+    agentRun,
+    undefined,
+    { ...modelSettings, maxRetries, timeout, abortSignal } as Settings,
+    true,
+  );
+  const result = await currentRun.run(agentRun, async () => readToEnd(agentRun, await start({ messages })));
 
   const text = (await result.text).trim();
   const reason = await result.finishReason;
@@ -200,7 +210,7 @@ async function writeSummary(
 }
 
 /** Reads an AI SDK call to its end. The SDK only reports errors in its stream, so this function throws them. */
-async function finish(own: Run, result: Result): Promise<Result> {
+async function readToEnd(agentRun: AgentRun, result: Result): Promise<Result> {
   const errors: unknown[] = [];
   try {
     for await (const part of result.stream) {
@@ -211,8 +221,8 @@ async function finish(own: Run, result: Result): Promise<Result> {
     errors.push(error);
   }
 
-  await own.awaitSteps();
-  own.throwIfFailed();
-  if (errors.length > 0) finalIfOfSdk(errors[0]);
+  await agentRun.awaitSteps();
+  agentRun.throwIfFailed();
+  if (errors.length > 0) throwFatalIfSdkError(errors[0]);
   return result;
 }

@@ -7,12 +7,13 @@
 import type { ModelMessage, UserContent } from "ai";
 import type { Attachments } from "../client/attachments.js";
 import { referenceTo } from "../client/file-values.js";
-import { File } from "../client/files.js";
+import { HistoryFile } from "../client/files.js";
 import type { FilePart } from "../client/parts.js";
 
 type Item = Exclude<UserContent, string>[number];
 
-const noteOf = (reference: FilePart): string => new File(reference).note.replace(/not shown]$/, "no longer shown]");
+const placeholderOf = (reference: FilePart): string =>
+  new HistoryFile(reference).placeholder.replace(/not shown]$/, "no longer shown]");
 
 const mapItems = (messages: ModelMessage[], change: (item: Item) => Item): ModelMessage[] =>
   messages.map((message) =>
@@ -27,24 +28,24 @@ export async function withFiles(
   messages: ModelMessage[],
   files: FilePart[],
 ): Promise<ModelMessage[]> {
-  const notes = files.map(noteOf);
+  const placeholders = files.map(placeholderOf);
   const parts = structuredClone(files);
   await attachments.load(parts);
   let next = 0;
 
   return mapItems(messages, (item) => {
-    if (item.type !== "text" || item.text !== notes[next]) return item;
+    if (item.type !== "text" || item.text !== placeholders[next]) return item;
 
     const part = parts[next];
     next += 1;
     if (!part?.file_id) return item;
-    const { url, mediaType, name } = new File(part);
+    const { url, mediaType, name } = new HistoryFile(part);
     return { type: "file", data: url, mediaType, ...(name && { filename: name }) };
   });
 }
 
 /** Replaces the content of stored files with placeholders. `earlier` is the list that was passed to `withFiles`. */
-export function withNotes(
+export function withPlaceholders(
   { loaded }: Attachments,
   messages: ModelMessage[],
   earlier: FilePart[],
@@ -52,17 +53,18 @@ export function withNotes(
   const byContent = new Map<unknown, FilePart>();
   for (const part of loaded as FilePart[]) {
     const { name, media_type, file_id = "" } = part;
-    byContent.set(new File(part).url, { type: "file", url: referenceTo(file_id), name, media_type });
+    byContent.set(new HistoryFile(part).url, { type: "file", url: referenceTo(file_id), name, media_type });
   }
 
-  const byNote = new Map(earlier.map((reference) => [noteOf(reference), reference]));
+  const byPlaceholder = new Map(earlier.map((reference) => [placeholderOf(reference), reference]));
   const files: FilePart[] = [];
-  const kept = mapItems(messages, (item) => {
-    const reference = item.type === "text" ? byNote.get(item.text) : item.type === "file" && byContent.get(item.data);
+  const stripped = mapItems(messages, (item) => {
+    const reference =
+      item.type === "text" ? byPlaceholder.get(item.text) : item.type === "file" && byContent.get(item.data);
     if (!reference) return item;
     files.push(reference);
-    return { type: "text", text: noteOf(reference) };
+    return { type: "text", text: placeholderOf(reference) };
   });
 
-  return { messages: kept, ...(files.length > 0 && { files }) };
+  return { messages: stripped, ...(files.length > 0 && { files }) };
 }

@@ -8,13 +8,13 @@ import type { FilePart } from "../client/parts.js";
 import type { Attempt } from "../worker/attempt.js";
 import { attempts, readHistory, type WorkerTask } from "../worker/task.js";
 import { transfersOf } from "../worker/uploads.js";
-import { flattened } from "./calls.js";
+import { limitDepth } from "./calls.js";
 import { bytesAsBase64, withUrl } from "./files.js";
-import { withFiles, withNotes } from "./kept-files.js";
+import { withFiles, withPlaceholders } from "./kept-files.js";
 
 type Item = Exclude<ModelMessage["content"], string>[number];
 
-interface State {
+interface SavedMemory {
   /** The last turn that the messages cover. */
   upto: string;
   messages: ModelMessage[];
@@ -22,10 +22,10 @@ interface State {
   files?: FilePart[];
 }
 
-interface Read {
-  said: ModelMessage[];
+interface LoadedMessages {
+  messages: ModelMessage[];
   /** Saves `messages`, including any that were added meanwhile, for the next turn. */
-  keep: () => void;
+  save: () => void;
 }
 
 const itemsOf = ({ content }: ModelMessage): Item[] => (typeof content === "string" ? [] : content);
@@ -46,24 +46,26 @@ export async function readMessages(
   task: WorkerTask<unknown>,
   name: string | null,
   input: string | ModelMessage[] | undefined,
-): Promise<Read> {
+): Promise<LoadedMessages> {
   const attempt = attempts.get(task.signal) as Attempt;
   const attachments = new Attachments(transfersOf(attempt));
-  const { upto, messages = [], files = [] } = name === null ? {} : await task.state<State>(name);
-  const kept = messages.map((message) => mapItems(message, withUrl));
-  const given = typeof input === "string" ? [{ role: "user", content: input } as const] : input;
+  const { upto, messages = [], files = [] } = name === null ? {} : await task.state<SavedMemory>(name);
+  const savedMessages = messages.map((message) => mapItems(message, withUrl));
+  const inputMessages = typeof input === "string" ? [{ role: "user", content: input } as const] : input;
 
   // The later messages are loaded first, because the newest files have priority within the size limit.
-  const later = given ?? withOtherIds(messagesOf(await readHistory(attempt, { after: upto }, attachments)), kept);
-  const said = [...(await withFiles(attachments, kept, files)), ...later];
+  const later =
+    inputMessages ??
+    withUniqueCallIds(messagesOf(await readHistory(attempt, { after: upto }, attachments)), savedMessages);
+  const allMessages = [...(await withFiles(attachments, savedMessages, files)), ...later];
 
-  function keep(): void {
+  function save(): void {
     if (name === null) return;
-    const state: State = { upto: task.id, ...withNotes(attachments, withResults(said), files) };
-    task.keep(flattened(JSON.parse(JSON.stringify(state, bytesAsBase64))), name);
+    const state: SavedMemory = { upto: task.id, ...withPlaceholders(attachments, withResults(allMessages), files) };
+    task.keep(limitDepth(JSON.parse(JSON.stringify(state, bytesAsBase64))), name);
   }
 
-  return { said, keep };
+  return { messages: allMessages, save };
 }
 
 /**
@@ -81,15 +83,15 @@ function messagesOf(history: History): ModelMessage[] {
 }
 
 /** Renames the tool call ids that collide with saved ones. A history's ids are unique only within that history. */
-function withOtherIds(later: ModelMessage[], kept: ModelMessage[]): ModelMessage[] {
-  const keptIds = new Set(callIdsIn(kept));
+function withUniqueCallIds(later: ModelMessage[], savedMessages: ModelMessage[]): ModelMessage[] {
+  const savedIds = new Set(callIdsIn(savedMessages));
   const laterIds = new Set(callIdsIn(later));
   const replacements = new Map<string, string>();
   let number = 0;
 
-  for (const id of [...laterIds].filter((id) => keptIds.has(id))) {
+  for (const id of [...laterIds].filter((id) => savedIds.has(id))) {
     let other = id;
-    while (keptIds.has(other) || laterIds.has(other)) {
+    while (savedIds.has(other) || laterIds.has(other)) {
       other = `call${`${number}`.padStart(5, "0")}`;
       number += 1;
     }
@@ -101,9 +103,9 @@ function withOtherIds(later: ModelMessage[], kept: ModelMessage[]): ModelMessage
   return later.map((message) => mapItems(message, replace));
 }
 
-function withResults(said: ModelMessage[]): ModelMessage[] {
-  const missing = missingResults(said.slice(said.findLastIndex(({ role }) => role === "assistant")));
-  return missing.length > 0 ? [...said, { role: "tool", content: missing }] : said;
+function withResults(allMessages: ModelMessage[]): ModelMessage[] {
+  const missing = missingResults(allMessages.slice(allMessages.findLastIndex(({ role }) => role === "assistant")));
+  return missing.length > 0 ? [...allMessages, { role: "tool", content: missing }] : allMessages;
 }
 
 /**

@@ -3,11 +3,11 @@
 
 import * as ai from "ai";
 import { acquire } from "../worker/meters.js";
-import { asFinal, ofModel } from "./errors.js";
+import { asFatal, classifyModelError } from "./errors.js";
 import { withUrl } from "./files.js";
 import { type Chunk, type Model, ResponseParts } from "./parts.js";
-import type { Run } from "./run.js";
-import { StatedUsage } from "./stated-usage.js";
+import type { AgentRun } from "./run.js";
+import { ReportedUsage } from "./stated-usage.js";
 import { reportUsage } from "./usage.js";
 
 /** The AI SDK's own delay before the first retry. */
@@ -17,7 +17,7 @@ const DRAIN_MS = 1_000;
 
 type Response = Awaited<ReturnType<Model["doStream"]>>;
 
-interface Recorded {
+interface RecordedResponse {
   chunks: Chunk[];
   response: Response["response"];
 }
@@ -31,9 +31,13 @@ export interface ModelOptions {
 /**
  * Wraps a model outside the user's own middleware, so that clients see only the output that a guardrail lets through.
  */
-export function recordedModel(run: Run, given: ai.LanguageModel, { maxRetries, changesCalls }: ModelOptions): Model {
+export function recordedModel(
+  run: AgentRun,
+  userModel: ai.LanguageModel,
+  { maxRetries, changesCalls }: ModelOptions,
+): Model {
   const provider = globalThis.AI_SDK_DEFAULT_PROVIDER ?? ai.gateway;
-  const model = typeof given === "string" ? provider.languageModel(given) : given;
+  const model = typeof userModel === "string" ? provider.languageModel(userModel) : userModel;
 
   // A page runs a client-side tool as soon as its call is complete, so such a call stays incomplete until the AI SDK
   // has validated it.
@@ -43,15 +47,15 @@ export function recordedModel(run: Run, given: ai.LanguageModel, { maxRetries, c
   const wrapStream: ai.LanguageModelMiddleware["wrapStream"] = async ({ model: inner, params }) => {
     const { chunks, response } = await run.step(
       { name: "model", retries: maxRetries, backoffMs: BACKOFF_MS },
-      async (): Promise<Recorded> => {
+      async (): Promise<RecordedResponse> => {
         await acquire(run.attempt, { requests: 1 });
-        const usage = new StatedUsage();
+        const usage = new ReportedUsage();
         try {
           const { stream, response } = await inner.doStream({ ...params, includeRawChunks: true });
-          const chunks = await read(run, stream, new ResponseParts(run.tools, isComplete), usage, params);
+          const chunks = await streamResponse(run, stream, new ResponseParts(run.tools, isComplete), usage, params);
           return { chunks, response };
         } catch (error) {
-          throw params.abortSignal?.aborted ? asFinal(params.abortSignal.reason) : ofModel(error);
+          throw params.abortSignal?.aborted ? asFatal(params.abortSignal.reason) : classifyModelError(error);
         } finally {
           await reportUsage(run, model.modelId, usage);
         }
@@ -75,11 +79,11 @@ export function recordedModel(run: Run, given: ai.LanguageModel, { maxRetries, c
 }
 
 /** Returns the chunks to record, and keeps `usage` up to date. */
-async function read(
-  run: Run,
+async function streamResponse(
+  run: AgentRun,
   stream: Response["stream"],
   parts: ResponseParts,
-  usage: StatedUsage,
+  usage: ReportedUsage,
   { abortSignal: signal, includeRawChunks }: Parameters<Model["doStream"]>[0],
 ): Promise<Chunk[]> {
   const chunks: Chunk[] = [];
@@ -109,7 +113,7 @@ async function read(
       }
 
       if (chunk.type === "raw" && !includeRawChunks) continue;
-      await run.write(parts.of(chunk));
+      await run.write(parts.fromChunk(chunk));
       if (chunk.type !== "ping") append(chunks, chunk);
     }
   } finally {

@@ -11,8 +11,8 @@ type Call = Chunk & { type: "tool-call" };
 
 /** The fields of a part that only the AI SDK's clients read. */
 export function extra(fields: Fields): { extra?: Fields } {
-  const given = Object.entries(fields).filter(([, value]) => value !== undefined);
-  return given.length > 0 ? { extra: { "ai-sdk": Object.fromEntries(given) } } : {};
+  const definedFields = Object.entries(fields).filter(([, value]) => value !== undefined);
+  return definedFields.length > 0 ? { extra: { "ai-sdk": Object.fromEntries(definedFields) } } : {};
 }
 
 const raw = (event: Fields): Part => ({ type: "raw", protocol: "ai-sdk", event });
@@ -26,7 +26,7 @@ export class ResponseParts {
     readonly isComplete: (call: Call) => boolean,
   ) {}
 
-  of(chunk: Chunk): Part[] {
+  fromChunk(chunk: Chunk): Part[] {
     const { providerMetadata } = chunk as { providerMetadata?: Record<string, Fields | undefined> };
     const metadata = extra({ providerMetadata });
     const phase = Object.values(providerMetadata ?? {}).find((fields) => fields?.phase)?.phase;
@@ -102,7 +102,7 @@ export class ResponseParts {
       name: call.toolName,
       arguments: isContinued ? call.input.slice(sent.length) : "",
       ...(this.isComplete(call) && { done: true }),
-      ...extra({ ...this.#fieldsOf(call), input: isContinued ? undefined : parsed(call.input) }),
+      ...extra({ ...this.#fieldsOf(call), input: isContinued ? undefined : parseJson(call.input) }),
     };
   }
 
@@ -124,7 +124,7 @@ export class ResponseParts {
   }
 }
 
-function parsed(text: string): unknown {
+function parseJson(text: string): unknown {
   try {
     return JSON.parse(text);
   } catch {

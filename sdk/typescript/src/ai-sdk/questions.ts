@@ -5,9 +5,9 @@ import { setImmediate as nextTurn } from "node:timers/promises";
 import type { JSONValue, StepResult, ToolContent, ToolSet, TypedToolCall } from "ai";
 import { asText, type Fields } from "../client/values.js";
 import type { Attempt } from "../worker/attempt.js";
-import { ask as askOne, type Send } from "../worker/questions.js";
+import { ask as askOne, type SendQuestion } from "../worker/questions.js";
 import type { ModelOutput } from "./files.js";
-import type { Run } from "./run.js";
+import type { AgentRun } from "./run.js";
 
 /** The server's limit. */
 const QUESTIONS_PER_REQUEST = 32;
@@ -19,7 +19,7 @@ type Ask = (question: Fields) => Promise<Fields>;
  * Returns a function that sends concurrent questions in one request. A protocol endpoint ends its response at the first
  * question, and `useChat` sends no approval while another call is open.
  */
-function askingTogether(attempt: Attempt): Ask {
+function batchedAsker(attempt: Attempt): Ask {
   const unsent: Fields[] = [];
   let sending: Promise<void> | undefined;
   async function sendAll(): Promise<void> {
@@ -31,7 +31,7 @@ function askingTogether(attempt: Attempt): Ask {
     while (questions.length > 0) await attempt.send("renew", { questions: questions.splice(0, QUESTIONS_PER_REQUEST) });
   }
 
-  const send: Send = (question) => {
+  const send: SendQuestion = (question) => {
     unsent.push(question);
     sending ??= sendAll();
     return sending;
@@ -42,7 +42,7 @@ function askingTogether(attempt: Attempt): Ask {
 
 /** Returns the content of the tool message with which the AI SDK continues. It is empty if the agent has finished. */
 export async function answersTo(
-  run: Run,
+  run: AgentRun,
   { content, finishReason, toolCalls }: StepResult<ToolSet>,
 ): Promise<ToolContent> {
   // The AI SDK does not run the tool calls of a truncated response.
@@ -59,12 +59,12 @@ export async function answersTo(
   }
 
   const open = toolCalls.filter(({ toolCallId }) => !ended.has(toolCallId));
-  const ask = askingTogether(run.attempt);
+  const ask = batchedAsker(run.attempt);
   const answers = await Promise.all(open.map((call) => answerTo(run, ask, call, approvalIds.get(call.toolCallId))));
   return answers.flat();
 }
 
-async function answerTo(run: Run, ask: Ask, call: Call, approvalId: string | undefined): Promise<ToolContent> {
+async function answerTo(run: AgentRun, ask: Ask, call: Call, approvalId: string | undefined): Promise<ToolContent> {
   const { toolCallId, toolName, providerExecuted } = call;
   const answers: ToolContent = [];
   if (approvalId !== undefined) {
@@ -72,8 +72,8 @@ async function answerTo(run: Run, ask: Ask, call: Call, approvalId: string | und
     const approved = value === true;
     const details = { ...(typeof reason === "string" && { reason }), ...(providerExecuted && { providerExecuted }) };
     answers.push({ type: "tool-approval-response", approvalId, approved, ...details });
-    if (!approved && run.calls.noteResult(toolCallId) && !run.isQuiet) {
-      await run.show([{ type: "tool_result", call: toolCallId, denied: true }], toolCallId);
+    if (!approved && run.calls.markResult(toolCallId) && !run.isQuiet) {
+      await run.writeInStep([{ type: "tool_result", call: toolCallId, denied: true }], toolCallId);
     }
     if (!approved) return answers;
   }
@@ -82,16 +82,16 @@ async function answerTo(run: Run, ask: Ask, call: Call, approvalId: string | und
   return [...answers, { type: "tool-result", toolCallId, toolName, output: await askForResult(run, ask, call) }];
 }
 
-function askForApproval(run: Run, ask: Ask, { toolCallId, toolName, input }: Call): Promise<Fields> {
+function askForApproval(run: AgentRun, ask: Ask, { toolCallId, toolName, input }: Call): Promise<Fields> {
   const prompt = `Run ${toolName} with ${JSON.stringify(input)}?`;
   // A quiet run has not written the tool call. Without `call`, the approval writes a tool call of its own.
   const call = run.isQuiet ? undefined : toolCallId;
   return ask({ kind: "approval", id: toolCallId, prompt, to: run.approver, call });
 }
 
-async function askForResult(run: Run, ask: Ask, { toolCallId, toolName, input }: Call): Promise<ModelOutput> {
+async function askForResult(run: AgentRun, ask: Ask, { toolCallId, toolName, input }: Call): Promise<ModelOutput> {
   if (run.isQuiet) {
-    await run.show(
+    await run.writeInStep(
       [{ type: "tool_call", id: toolCallId, name: toolName, arguments: JSON.stringify(input), done: true }],
       toolCallId,
     );

@@ -8,7 +8,7 @@ import type { Attempt } from "../worker/attempt.js";
 import { Fatal } from "../worker/errors.js";
 import { step, type StepOptions } from "../worker/steps.js";
 import { attempts, type WorkerTask } from "../worker/task.js";
-import { asJson, Calls } from "./calls.js";
+import { asJson, ToolCallTracker } from "./calls.js";
 import type { Cost } from "./usage.js";
 
 /**
@@ -17,16 +17,16 @@ import type { Cost } from "./usage.js";
  */
 export type Approver = "client" | "owner";
 
-export const currentRun = new AsyncLocalStorage<Run>();
+export const currentRun = new AsyncLocalStorage<AgentRun>();
 
-export class Run {
+export class AgentRun {
   readonly attempt: Attempt;
   readonly approver: Approver;
   readonly cost: Cost | undefined;
   readonly isQuiet: boolean;
   readonly isInStep: boolean;
   readonly signal: AbortSignal;
-  readonly calls = new Calls();
+  readonly calls = new ToolCallTracker();
   /** The user's unwrapped tools for the AI SDK's current call. An agent's `prepareCall` may change them. */
   tools: ToolSet = {};
   readonly #running = new Set<Promise<unknown>>();
@@ -97,7 +97,7 @@ export class Run {
   }
 
   /** Writes parts in a separate step, because other agents may be running in parallel. */
-  async show(parts: Part[], id = ""): Promise<void> {
+  async writeInStep(parts: Part[], id = ""): Promise<void> {
     if (parts.length === 0) return;
     await this.step({ name: "output", id }, async () => {
       for (const part of parts) await this.attempt.write(asJson(part));
@@ -108,8 +108,8 @@ export class Run {
    * Writes the results that the AI SDK has produced by itself for the latest calls, such as the error for an invalid
    * call.
    */
-  async showRest(responses: ModelMessage[]): Promise<void> {
-    const parts = this.calls.restOf(responses);
-    if (!this.isQuiet) await this.show(parts);
+  async writeMissingParts(responses: ModelMessage[]): Promise<void> {
+    const parts = this.calls.missingParts(responses);
+    if (!this.isQuiet) await this.writeInStep(parts);
   }
 }

@@ -6,7 +6,7 @@ import { type Fields, isFields } from "../client/values.js";
 import { Fatal } from "../worker/errors.js";
 import { outcomeOf, valueOf } from "./errors.js";
 import { recordedModel } from "./model.js";
-import type { Run } from "./run.js";
+import type { AgentRun } from "./run.js";
 import type { Steering } from "./steering.js";
 import { recordedApproval, recordedTools } from "./tools.js";
 
@@ -20,7 +20,7 @@ export type AgentSettings = Settings & { prepareCall?: (call: Settings) => Promi
 export type Result = ReturnType<typeof ai.streamText<ai.ToolSet>>;
 
 /** The unsupported settings, with the reason. Most conflict with streaming a response before the AI SDK receives it. */
-const REFUSED = {
+const UNSUPPORTED = {
   experimental_transform:
     "Muster streams the model's text before this transform runs, so clients would receive the " +
     "untransformed text. Transform the text in a model middleware instead",
@@ -40,13 +40,13 @@ const CALLBACK = /^(experimental_)?on(Step|LanguageModelCall|ToolExecution|ToolC
 
 /** Returns a function that calls the SDK with a prompt or with messages. */
 export function starterOf(
-  run: Run,
+  run: AgentRun,
   agent: object | undefined,
   settings: Settings,
   readsConversation: boolean,
   steering?: Steering,
 ): (input: Settings) => Result | Promise<Result> {
-  refuseUnsupported(settings);
+  rejectUnsupported(settings);
   const abortSignal = settings.abortSignal ? AbortSignal.any([run.signal, settings.abortSignal]) : run.signal;
   const call = { ...withRecordedCallbacks(run, settings), abortSignal };
 
@@ -54,9 +54,9 @@ export function starterOf(
   const onError = (): void => {};
   // A conversation's system messages are trusted, because end users cannot send them. By default, the AI SDK would
   // reject every turn that has one.
-  const prepared = (given: Settings): Settings => ({
-    ...recorded(run, given, steering),
-    allowSystemInMessages: given.allowSystemInMessages ?? readsConversation,
+  const prepared = (callSettings: Settings): Settings => ({
+    ...recordedSettings(run, callSettings, steering),
+    allowSystemInMessages: callSettings.allowSystemInMessages ?? readsConversation,
   });
   if (!agent) return (input) => ai.streamText({ onError, ...prepared(call), ...input } as StreamTextOptions);
 
@@ -67,28 +67,28 @@ export function starterOf(
     );
   }
 
-  const { prepareCall, ...own } = agent.settings as unknown as AgentSettings;
+  const { prepareCall, ...agentSettings } = agent.settings as unknown as AgentSettings;
   const copy = new ai.ToolLoopAgent({
     onError,
-    ...withRecordedCallbacks(run, own),
-    prepareCall: async (given: Settings) => prepared((await prepareCall?.(given)) ?? given),
+    ...withRecordedCallbacks(run, agentSettings),
+    prepareCall: async (callSettings: Settings) => prepared((await prepareCall?.(callSettings)) ?? callSettings),
   } as never);
 
   return (input) => copy.stream({ ...call, ...input } as never);
 }
 
-function refuseUnsupported(settings: Fields): void {
-  for (const [name, reason] of Object.entries(REFUSED)) {
+function rejectUnsupported(settings: Fields): void {
+  for (const [name, reason] of Object.entries(UNSUPPORTED)) {
     const value = name.split(".").reduce<unknown>((outer, key) => isFields(outer) && outer[key], settings);
     if (value) throw new Fatal(`run() does not support ${name}: ${reason}`);
   }
 }
 
-function recorded(run: Run, settings: Settings, steering: Steering | undefined): Settings {
-  refuseUnsupported(settings);
+function recordedSettings(run: AgentRun, settings: Settings, steering: Steering | undefined): Settings {
+  rejectUnsupported(settings);
   const { tools, toolApproval, prepareStep, maxRetries = 2, experimental_refineToolInput } = settings;
-  const ownRepair = settings.repairToolCall ?? settings.experimental_repairToolCall;
-  const repair = ownRepair && recordedRepair(run, ownRepair);
+  const userRepair = settings.repairToolCall ?? settings.experimental_repairToolCall;
+  const repair = userRepair && recordedRepair(run, userRepair);
   const changesCalls = Boolean(repair ?? experimental_refineToolInput);
   run.tools = tools ?? {};
 
@@ -101,7 +101,7 @@ function recorded(run: Run, settings: Settings, steering: Steering | undefined):
     // Early releases of version 7 support only the second name.
     ...(repair && { repairToolCall: repair, experimental_repairToolCall: repair }),
     prepareStep: async (options) => {
-      await run.showRest(options.responseMessages);
+      await run.writeMissingParts(options.responseMessages);
       const message = steering && (await steering.take(options.responseMessages));
       const messages = message ? [...options.messages, message] : options.messages;
       const prepared = await prepareStep?.({ ...options, messages });
@@ -114,7 +114,7 @@ function recorded(run: Run, settings: Settings, steering: Steering | undefined):
 
 type Repair = ai.ToolCallRepairFunction<ai.ToolSet>;
 
-function recordedRepair(run: Run, repair: Repair): Repair {
+function recordedRepair(run: AgentRun, repair: Repair): Repair {
   return async (options) => {
     const step = { name: "repairToolCall", id: options.toolCall.toolCallId };
     return valueOf(await run.step(step, () => outcomeOf(() => repair(options))));
@@ -125,7 +125,7 @@ function recordedRepair(run: Run, repair: Repair): Repair {
  * Records callbacks as steps, so that one that bills or saves does not run again in a replay. Errors are ignored, as in
  * the AI SDK.
  */
-function withRecordedCallbacks(run: Run, settings: Fields): Settings {
+function withRecordedCallbacks(run: AgentRun, settings: Fields): Settings {
   const entries = Object.entries(settings).map(([name, callback]) => {
     if (!CALLBACK.test(name) || typeof callback !== "function") return [name, callback];
     const notify = callback as (event: unknown) => unknown;

@@ -33,13 +33,13 @@ type Counts = Record<"input" | "output" | "cached" | "cacheWrite" | "reasoning" 
 /** Extracts the token counts so far from an event of OpenAI's two APIs, Anthropic or Gemini. */
 function countsIn(event: Fields): Counts {
   const usage = fieldsOf(event.usage ?? event.usageMetadata ?? fieldsOf(event.message ?? event.response).usage);
-  const ofInput = fieldsOf(usage.prompt_tokens_details ?? usage.input_tokens_details);
-  const ofOutput = fieldsOf(usage.completion_tokens_details ?? usage.output_tokens_details);
+  const inputDetails = fieldsOf(usage.prompt_tokens_details ?? usage.input_tokens_details);
+  const outputDetails = fieldsOf(usage.completion_tokens_details ?? usage.output_tokens_details);
   const { cache_read_input_tokens: read, cache_creation_input_tokens: written } = usage;
 
   // The largest count is used, because gateways send the fields that do not apply with a count of 0.
   const largest = (...names: string[]): number =>
-    Math.max(...names.flatMap((name) => [usage, ofInput, ofOutput].map((fields) => sum(fields[name]))));
+    Math.max(...names.flatMap((name) => [usage, inputDetails, outputDetails].map((fields) => sum(fields[name]))));
   return {
     input: sum(usage.prompt_tokens ?? usage.promptTokenCount) || sum(usage.input_tokens, read, written),
     output: sum(usage.completion_tokens ?? usage.output_tokens ?? usage.candidatesTokenCount, usage.thoughtsTokenCount),
@@ -50,7 +50,7 @@ function countsIn(event: Fields): Counts {
   };
 }
 
-export class StatedUsage {
+export class ReportedUsage {
   readonly #counts = countsIn({});
   /** Whether the SDK's own counts have arrived. They replace those of raw events. */
   isFinal = false;
@@ -65,27 +65,27 @@ export class StatedUsage {
       counts.cacheWrite = chunk.usage?.inputTokens?.cacheWrite || counts.cacheWrite;
       counts.reasoning = chunk.usage?.outputTokens?.reasoning || counts.reasoning;
     } else if (chunk.type === "raw" && !this.isFinal) {
-      const stated = countsIn(fieldsOf(chunk.rawValue));
-      for (const name of Object.keys(counts) as (keyof Counts)[]) counts[name] = Math.max(counts[name], stated[name]);
+      const reported = countsIn(fieldsOf(chunk.rawValue));
+      for (const name of Object.keys(counts) as (keyof Counts)[]) counts[name] = Math.max(counts[name], reported[name]);
     }
   }
 
   billed(): BilledUsage {
-    const { input: stated, output, cached, cacheWrite, reasoning, total } = this.#counts;
+    const { input: reported, output, cached, cacheWrite, reasoning, total } = this.#counts;
     // Some gateways exclude cached tokens from the input count, as Anthropic does.
-    const input = cached + cacheWrite > stated ? stated + cached + cacheWrite : stated;
+    const input = cached + cacheWrite > reported ? reported + cached + cacheWrite : reported;
 
     // Some providers bill reasoning without counting it as output. Their total includes it.
-    let hidden = 0;
-    if (total) hidden = Math.max(0, total - input - output);
-    else if (reasoning > output) hidden = reasoning;
+    let uncountedReasoning = 0;
+    if (total) uncountedReasoning = Math.max(0, total - input - output);
+    else if (reasoning > output) uncountedReasoning = reasoning;
 
     return {
       inputTokens: input,
-      outputTokens: output + hidden,
+      outputTokens: output + uncountedReasoning,
       cachedTokens: cached,
       cacheWriteTokens: cacheWrite,
-      reasoningTokens: reasoning || hidden,
+      reasoningTokens: reasoning || uncountedReasoning,
     };
   }
 }

@@ -6,14 +6,14 @@
 import type { ModelMessage } from "ai";
 import type { Attempt } from "../worker/attempt.js";
 import { readSteering } from "../worker/waits.js";
-import type { Run } from "./run.js";
+import type { AgentRun } from "./run.js";
 
 export class Steering {
-  readonly #run: Run;
+  readonly #run: AgentRun;
   /** The steering messages of the AI SDK's current call, each with the number of response messages before it. */
   readonly #taken: { index: number; message: ModelMessage }[] = [];
 
-  constructor(run: Run) {
+  constructor(run: AgentRun) {
     this.#run = run;
   }
 

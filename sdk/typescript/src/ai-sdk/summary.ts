@@ -33,7 +33,7 @@ export interface SummaryOptions {
 export type Summary = Required<Omit<SummaryOptions, "model">> & { model: LanguageModel | undefined };
 
 /** @internal */
-export function checkedSummary(given: SummaryOptions | true, hasMemory: boolean): Summary {
+export function checkedSummary(summary: SummaryOptions | true, hasMemory: boolean): Summary {
   // Without saved messages, each turn would pay for a summary of the whole conversation.
   if (!hasMemory) {
     throw new Fatal(
@@ -42,7 +42,7 @@ export function checkedSummary(given: SummaryOptions | true, hasMemory: boolean)
     );
   }
 
-  const options = given === true ? {} : given;
+  const options = summary === true ? {} : summary;
   warnOfUnknown("a summary", options, ["afterTurns", "keepTurns", "model", "prompt"]);
   const { afterTurns = AFTER_TURNS, keepTurns = Math.min(KEEP_TURNS, afterTurns), model, prompt = PROMPT } = options;
   if (![afterTurns, keepTurns].every(Number.isInteger) || keepTurns < 1 || keepTurns > afterTurns) {
@@ -59,23 +59,29 @@ export function checkedSummary(given: SummaryOptions | true, hasMemory: boolean)
  * @internal
  */
 export async function summarise(
-  said: ModelMessage[],
+  history: ModelMessage[],
   { afterTurns, keepTurns, prompt }: Summary,
   write: (messages: ModelMessage[]) => Promise<string | undefined>,
 ): Promise<void> {
-  const turns = said.flatMap(({ role }, index) => (role === "user" ? index : []));
+  const turns = history.flatMap(({ role }, index) => (role === "user" ? index : []));
   if (turns.length <= afterTurns) return;
 
   // Cutting before a user message never separates a tool call from its result.
   const cut = turns.at(-keepTurns) as number;
-  const older = said.slice(0, cut);
+  const older = history.slice(0, cut);
   const summary = await write([...older, { role: "user", content: prompt }]);
   if (!summary) return;
 
   // The summary is added to a user message. A separate message would break the alternation of roles, and a system
   // message would give the users' words authority.
-  const first = said[cut] as UserModelMessage;
+  const first = history[cut] as UserModelMessage;
   const parts = typeof first.content === "string" ? [{ type: "text", text: first.content } as const] : first.content;
-  const note = { type: "text", text: `[A summary of the conversation before this message: ${summary}]\n\n` } as const;
-  said.splice(0, cut + 1, ...older.filter(({ role }) => role === "system"), { ...first, content: [note, ...parts] });
+  const summaryPart = {
+    type: "text",
+    text: `[A summary of the conversation before this message: ${summary}]\n\n`,
+  } as const;
+  history.splice(0, cut + 1, ...older.filter(({ role }) => role === "system"), {
+    ...first,
+    content: [summaryPart, ...parts],
+  });
 }

@@ -4,23 +4,23 @@ import type { Tool, ToolExecutionOptions, ToolSet } from "ai";
 import { asText } from "../client/values.js";
 import { encodeResult } from "../worker/encoding.js";
 import { asJson, displayable } from "./calls.js";
-import { asFinal, errorOf, type Outcome, outcomeOf, valueOf } from "./errors.js";
+import { asFatal, errorOf, type Outcome, outcomeOf, valueOf } from "./errors.js";
 import { filesOf, type ModelOutput, withUrl } from "./files.js";
 import { extra } from "./parts.js";
-import type { Run } from "./run.js";
+import type { AgentRun } from "./run.js";
 import type { Settings } from "./settings.js";
 
 type Options = ToolExecutionOptions<never>;
 type Execute = (input: unknown, options: Options) => unknown;
 type Decide = (input: unknown, options: { toolCallId: string }) => unknown;
-type Recorded = Outcome<unknown> & { forModel?: ModelOutput };
+type RecordedToolResult = Outcome<unknown> & { forModel?: ModelOutput };
 type Approval = NonNullable<Settings["toolApproval"]>;
 
-export const recordedTools = (run: Run, tools: ToolSet): ToolSet =>
+export const recordedTools = (run: AgentRun, tools: ToolSet): ToolSet =>
   Object.fromEntries(Object.entries(tools).map(([name, tool]) => [name, recordedTool(run, name, tool as Tool)]));
 
 /** Records approval decisions. A replay that decided differently could run a tool that a person has denied. */
-export function recordedApproval(run: Run, approval: Approval): Approval {
+export function recordedApproval(run: AgentRun, approval: Approval): Approval {
   if (typeof approval === "function") {
     return (options) =>
       run.step({ name: "toolApproval", id: options.toolCall.toolCallId }, async () => approval(options));
@@ -29,14 +29,14 @@ export function recordedApproval(run: Run, approval: Approval): Approval {
   return Object.fromEntries(entries) as Approval;
 }
 
-function recordedRule(run: Run, name: string, rule: unknown): unknown {
+function recordedRule(run: AgentRun, name: string, rule: unknown): unknown {
   if (typeof rule !== "function") return rule;
   const decide: Decide = (input, options) =>
     run.step({ name, id: options.toolCallId }, async () => await (rule as Decide)(input, options));
   return decide;
 }
 
-function recordedCallback(run: Run, name: string, callback: unknown): unknown {
+function recordedCallback(run: AgentRun, name: string, callback: unknown): unknown {
   if (typeof callback !== "function") return callback;
   return (event: { toolCallId: string }) =>
     run.step({ name, id: event.toolCallId }, async () => {
@@ -44,25 +44,25 @@ function recordedCallback(run: Run, name: string, callback: unknown): unknown {
     });
 }
 
-function recordedTool(run: Run, name: string, tool: Tool): Tool {
-  const own = {
+function recordedTool(run: AgentRun, name: string, tool: Tool): Tool {
+  const wrapped = {
     ...tool,
     needsApproval: recordedRule(run, "needsApproval", tool.needsApproval),
     onInputStart: recordedCallback(run, "onInputStart", tool.onInputStart),
     onInputAvailable: recordedCallback(run, "onInputAvailable", tool.onInputAvailable),
   };
 
-  if (!tool.execute) return own as Tool;
+  if (!tool.execute) return wrapped as Tool;
   const { toModelOutput } = tool;
   const forModel = new Map<string, ModelOutput>();
 
   async function execute(input: unknown, options: Options): Promise<unknown> {
     const id = options.toolCallId;
     const call = run.calls.complete(id, name, input);
-    run.calls.noteResult(id);
+    run.calls.markResult(id);
     const recorded = await run.step({ name, id }, async () => {
       await run.write(call);
-      return executeAndShow(run, name, tool, input, options);
+      return executeAndWrite(run, name, tool, input, options);
     });
     if (recorded.forModel) forModel.set(id, withUrl(recorded.forModel));
     return valueOf(recorded);
@@ -71,12 +71,18 @@ function recordedTool(run: Run, name: string, tool: Tool): Tool {
   // There is no recorded output if the provider ran the tool, or the AI SDK itself, as it does for its tool search.
   const fromRecord: Tool["toModelOutput"] =
     toModelOutput && ((options) => forModel.get(options.toolCallId) ?? toModelOutput(options));
-  return { ...own, execute, toModelOutput: fromRecord } as Tool;
+  return { ...wrapped, execute, toModelOutput: fromRecord } as Tool;
 }
 
-async function executeAndShow(run: Run, name: string, tool: Tool, input: unknown, options: Options): Promise<Recorded> {
+async function executeAndWrite(
+  run: AgentRun,
+  name: string,
+  tool: Tool,
+  input: unknown,
+  options: Options,
+): Promise<RecordedToolResult> {
   const { toolCallId } = options;
-  const execute = (run.attempt.transport.standIns?.get(name) ?? tool.execute) as Execute;
+  const execute = (run.attempt.transport.stepMocks?.get(name) ?? tool.execute) as Execute;
   const result = { type: "tool_result", call: toolCallId } as const;
   const dynamic = tool.type === "dynamic" || undefined;
 
@@ -107,7 +113,7 @@ async function executeAndShow(run: Run, name: string, tool: Tool, input: unknown
     return { value: recordable(outcome.value), ...(forModel && { forModel }) };
   } catch (error) {
     // The error is fatal, because another try would run the tool again.
-    throw asFinal(error);
+    throw asFatal(error);
   }
 }
 

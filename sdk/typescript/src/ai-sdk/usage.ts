@@ -4,16 +4,16 @@ import type { Amount } from "../client/options.js";
 import { warnOnce } from "../worker/attempt.js";
 import { Fatal } from "../worker/errors.js";
 import { use } from "../worker/meters.js";
-import type { Run } from "./run.js";
-import type { BilledUsage, StatedUsage } from "./stated-usage.js";
+import type { AgentRun } from "./run.js";
+import type { BilledUsage, ReportedUsage } from "./stated-usage.js";
 
 /** A function that receives the model name and the token usage, and returns the cost of the request. */
 export type Cost = (model: string, usage: BilledUsage) => Amount | null | undefined;
 
 /** Call this inside the request's step, even if the response was stopped or interrupted. */
-export async function reportUsage(run: Run, model: string, stated: StatedUsage): Promise<void> {
-  const usage = stated.billed();
-  if (!usage.inputTokens && !usage.outputTokens) return stated.isFinal ? warnOfNoUsage(model) : undefined;
+export async function reportUsage(run: AgentRun, model: string, reported: ReportedUsage): Promise<void> {
+  const usage = reported.billed();
+  if (!usage.inputTokens && !usage.outputTokens) return reported.isFinal ? warnOfNoUsage(model) : undefined;
 
   const counts = {
     input_tokens: usage.inputTokens,
@@ -28,7 +28,7 @@ export async function reportUsage(run: Run, model: string, stated: StatedUsage):
 
   let cost: Amount | undefined;
   try {
-    cost = checked(run.cost?.(model, usage));
+    cost = checkedCost(run.cost?.(model, usage));
   } catch (error) {
     // The task fails without a retry, because another try would pay for the request again.
     await use(run.attempt, tokens);
@@ -38,7 +38,7 @@ export async function reportUsage(run: Run, model: string, stated: StatedUsage):
   await use(run.attempt, { ...tokens, cost });
 }
 
-function checked(amount: Amount | null | undefined): Amount | undefined {
+function checkedCost(amount: Amount | null | undefined): Amount | undefined {
   if (amount === undefined || amount === null) return undefined;
   if (!(Number.isFinite(Number(amount)) && Number(amount) >= 0)) {
     throw new RangeError(

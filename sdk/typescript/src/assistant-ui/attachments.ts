@@ -3,7 +3,7 @@
 import { randomKey } from "../client/values.js";
 import type { UserClient } from "../react/user-client.js";
 
-interface Pending {
+interface PendingAttachment {
   id: string;
   type: string;
   name: string;
@@ -15,7 +15,7 @@ interface Pending {
 export function attachmentAdapter(client: UserClient): object {
   return {
     accept: "*",
-    add: ({ file }: Pick<Pending, "file">): Promise<Pending> =>
+    add: ({ file }: Pick<PendingAttachment, "file">): Promise<PendingAttachment> =>
       Promise.resolve({
         id: randomKey(),
         type: file.type.startsWith("image/") ? "image" : "document",
@@ -25,7 +25,7 @@ export function attachmentAdapter(client: UserClient): object {
         status: { type: "requires-action", reason: "composer-send" },
       }),
     remove: (): Promise<void> => Promise.resolve(),
-    async send(pending: Pending): Promise<object> {
+    async send(pending: PendingAttachment): Promise<object> {
       const { url, mediaType, filename } = await client.upload(pending.file);
       const part = { type: "file", data: url, sourceType: "url", mimeType: mediaType, filename };
       return { ...pending, status: { type: "complete" }, content: [part] };

@@ -19,7 +19,7 @@ export class Branches {
   /** The parent id of each message in the request. */
   readonly #parents = new Map<string, string | null>();
   /** The id of the request's last message that is also in the tree. */
-  #end: string | null = null;
+  #lastKnownId: string | null = null;
 
   /** The tree may still lack the newest message, and lists siblings oldest first. */
   constructor(messages: RunMessage[], tree: TreeNode[]) {
@@ -31,8 +31,10 @@ export class Branches {
 
     for (const { id, role } of messages) {
       const parent = parents.get(id);
-      if (parent !== undefined) this.#end = id;
-      if (parent !== undefined || role === "user") this.#parents.set(id, parent === undefined ? this.#end : parent);
+      if (parent !== undefined) this.#lastKnownId = id;
+      if (parent !== undefined || role === "user") {
+        this.#parents.set(id, parent === undefined ? this.#lastKnownId : parent);
+      }
     }
   }
 
@@ -53,10 +55,10 @@ export class Branches {
    * Only a whole turn can be regenerated.
    */
   regeneratedTurn(): string | undefined {
-    if (this.#messages.at(-1)?.role === "user" || this.#end === null) return undefined;
+    if (this.#messages.at(-1)?.role === "user" || this.#lastKnownId === null) return undefined;
     const isAnswered = ({ role, status }: TreeNode["message"]): boolean =>
       role === "assistant" && status?.type !== "running";
-    if (!this.#children.get(this.#end)?.some(isAnswered)) return undefined;
+    if (!this.#children.get(this.#lastKnownId)?.some(isAnswered)) return undefined;
     return this.#messages.findLast(({ role }) => role === "user")?.id;
   }
 

@@ -31,25 +31,25 @@ export interface MusterRuntimeOptions
  * `useAgUiRuntime` are supported.
  */
 export function useMusterRuntime(client: UserClient, options: MusterRuntimeOptions): AgUiAssistantRuntime {
-  const { target, threadId, onThreadIdChange, conversations, ...passed } = options;
+  const { target, threadId, onThreadIdChange, conversations, ...runtimeOptions } = options;
   // The id is wrapped in an object, so that every switch creates a new thread, even a switch back to the same id.
-  const [shown, setShown] = useState({ id: threadId });
+  const [selected, setSelected] = useState({ id: threadId });
   const [isLoading, setLoading] = useState(true);
-  const thread = useMemo(() => new Thread(client, target, shown.id), [client, target, shown]);
+  const thread = useMemo(() => new Thread(client, target, selected.id), [client, target, selected]);
   const attachments = useMemo(() => attachmentAdapter(client), [client]);
   const listed = conversations?.conversations;
   const threads = useMemo(() => listed?.map(({ name, title }) => ({ status: "regular", id: name, title })), [listed]);
 
   const switchTo = (id: string): { messages: [] } => {
     thread.leave();
-    setShown({ id });
+    setSelected({ id });
     setLoading(true);
     if (id !== threadId) onThreadIdChange?.(id);
     return { messages: [] };
   };
 
   const threadList = {
-    threadId: shown.id,
+    threadId: selected.id,
     threads,
     isLoading: conversations?.isLoading,
     onSwitchToThread: switchTo,
@@ -57,24 +57,24 @@ export function useMusterRuntime(client: UserClient, options: MusterRuntimeOptio
     onRename: conversations?.rename,
     onDelete: async (id: string): Promise<void> => {
       await conversations?.remove(id);
-      if (id === shown.id) await runtime.threads.switchToNewThread();
+      if (id === selected.id) await runtime.threads.switchToNewThread();
     },
   };
 
   const runtime: AgUiAssistantRuntime = useAgUiRuntime({
-    ...passed,
+    ...runtimeOptions,
     agent: thread.agent,
-    isSendDisabled: isLoading || passed.isSendDisabled === true,
-    adapters: { attachments, ...passed.adapters, threadList },
+    isSendDisabled: isLoading || runtimeOptions.isSendDisabled === true,
+    adapters: { attachments, ...runtimeOptions.adapters, threadList },
     onCancel: () => {
       thread.cancelled();
-      passed.onCancel?.();
+      runtimeOptions.onCancel?.();
     },
   });
 
-  const onError = useRef(passed.onError);
+  const onError = useRef(runtimeOptions.onError);
   useEffect(() => {
-    onError.current = passed.onError;
+    onError.current = runtimeOptions.onError;
   });
   useEffect(() => {
     thread.open({ runtime, setLoading, report: (error) => (onError.current ?? console.error)(error) });

@@ -3,18 +3,18 @@
 
 import { HttpAgent } from "@ag-ui/client";
 import type { AgUiAssistantRuntime } from "@assistant-ui/react-ag-ui";
-import { askThread, asResponse, eventsOf, openRun, type RunEvent, type RunInput } from "../ag-ui/door.js";
+import { requestConversation, asResponse, eventsOf, openRun, type RunEvent, type RunInput } from "../ag-ui/door.js";
 import { backOff, pathOf } from "../client/api.js";
 import { Unavailable } from "../client/errors.js";
 import { asError } from "../react/live.js";
-import type { Exchange } from "../react/responses.js";
-import { patiently, type UserClient } from "../react/user-client.js";
+import type { PendingRequest } from "../react/responses.js";
+import { withRetries, type UserClient } from "../react/user-client.js";
 import { Branches } from "./branches.js";
 
 /**
  * How many connections in a row may break quickly. A stream that can never be read must eventually end with an error.
  */
-const CUTS_MAX = 5;
+const DISCONNECTS_MAX = 5;
 const STEADY_MS = 10_000;
 
 /** The mounted page that shows a thread. */
@@ -34,8 +34,8 @@ export class Thread {
    * The last request that changes the conversation. Such requests are sent in order, so that a stop neither overtakes
    * its run nor stops the next one.
    */
-  #requests: Promise<unknown> = Promise.resolve();
-  #cuts = 0;
+  #lastRequest: Promise<unknown> = Promise.resolve();
+  #disconnects = 0;
 
   constructor(client: UserClient, target: string, id: string) {
     this.#client = client;
@@ -63,8 +63,8 @@ export class Thread {
     queueMicrotask(() => {
       const page = this.#page;
       if (!page || !this.agent.abortController.signal.aborted) return;
-      const stop = (): Promise<unknown> => askThread(this.#client, this.#id, "POST", "/stop");
-      this.#inTurn(stop).catch((error: unknown) => page.report(asError(error)));
+      const stop = (): Promise<unknown> => requestConversation(this.#client, this.#id, "POST", "/stop");
+      this.#enqueue(stop).catch((error: unknown) => page.report(asError(error)));
     });
   }
 
@@ -74,7 +74,7 @@ export class Thread {
     // Clear the page first, because its messages may belong to another user and the request may fail.
     page.runtime.thread.reset();
     try {
-      const conversation = await askThread<{ head_task_id: string | null }>(this.#client, this.#id, "GET");
+      const conversation = await requestConversation<{ head_task_id: string | null }>(this.#client, this.#id, "GET");
       if (this.#page !== page) return;
       page.runtime.thread.reset();
       if (conversation?.head_task_id) page.runtime.thread.resumeRun({ parentId: null });
@@ -94,29 +94,29 @@ export class Thread {
     signal?.throwIfAborted();
 
     const head = branches.olderHead();
-    const exchange = await this.#inTurn(async () => {
-      const sending = { method: "PATCH", body: { head_task_id: head } };
-      if (head) await patiently(() => this.#client.json(pathOf("conversations", this.#id), sending));
+    const request = await this.#enqueue(async () => {
+      const options = { method: "PATCH", body: { head_task_id: head } };
+      if (head) await withRetries(() => this.#client.json(pathOf("conversations", this.#id), options));
       return openRun(this.#client, this.#target, { ...input, messages: branches.withOriginalIds() });
     });
 
-    return asResponse(this.#follow(exchange, signal as AbortSignal));
+    return asResponse(this.#follow(request, signal as AbortSignal));
   }
 
   /**
    * Yields the run's events, and reloads the thread if the connection breaks. assistant-ui would append a second
    * connection's text to the first one's.
    */
-  async *#follow(exchange: Exchange, signal: AbortSignal): AsyncGenerator<RunEvent, void> {
+  async *#follow(request: PendingRequest, signal: AbortSignal): AsyncGenerator<RunEvent, void> {
     const opened = performance.now();
     try {
-      yield* eventsOf(exchange, signal);
-      this.#cuts = 0;
+      yield* eventsOf(request, signal);
+      this.#disconnects = 0;
     } catch (error) {
-      this.#cuts = performance.now() - opened > STEADY_MS ? 1 : this.#cuts + 1;
-      if (!(error instanceof Unavailable) || this.#cuts > CUTS_MAX) throw error;
-      await backOff(this.#cuts);
-      await askThread(this.#client, this.#id, "GET");
+      this.#disconnects = performance.now() - opened > STEADY_MS ? 1 : this.#disconnects + 1;
+      if (!(error instanceof Unavailable) || this.#disconnects > DISCONNECTS_MAX) throw error;
+      await backOff(this.#disconnects);
+      await requestConversation(this.#client, this.#id, "GET");
       signal.throwIfAborted();
       this.#page?.runtime.thread.reset();
       this.#page?.runtime.thread.resumeRun({ parentId: null });
@@ -124,9 +124,9 @@ export class Thread {
     }
   }
 
-  #inTurn<Result>(request: () => Promise<Result>): Promise<Result> {
-    const result = this.#requests.then(request);
-    this.#requests = result.catch(() => undefined);
+  #enqueue<Result>(request: () => Promise<Result>): Promise<Result> {
+    const result = this.#lastRequest.then(request);
+    this.#lastRequest = result.catch(() => undefined);
     return result;
   }
 }

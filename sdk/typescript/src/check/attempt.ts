@@ -7,15 +7,15 @@ import type { Part } from "../client/values.js";
 import { Attempt } from "../worker/attempt.js";
 import { ReplayDiverged } from "../worker/errors.js";
 import type { Output } from "../worker/outbox.js";
-import { isFinished, isOpen, ROOT, STARTED, type StepRecord } from "../worker/records.js";
+import { isFinished, isOpen, ROOT, STARTED_CHILD_PREFIX, type StepRecord } from "../worker/records.js";
 import type { Operation, Scope, Wait } from "../worker/scope.js";
-import type { Claim, UsageAnswer } from "../worker/transport.js";
+import type { Claim, UsageResponse } from "../worker/transport.js";
 
 /** How long a worker keeps a waiting task before parking it. Meanwhile other branches continue and short sleeps end. */
 const HOLD_MS = 2_000;
 
 /** A mock result for each step that the new code has added, by step name. */
-export type Added = ReadonlyMap<string, unknown>;
+export type AddedSteps = ReadonlyMap<string, unknown>;
 
 export class ReadOnlyApi extends Api {
   override async request<T>(method: string, path: string, body?: object): Promise<T> {
@@ -38,7 +38,7 @@ export const hasFunction = ({ operation: { kind } }: Scope): boolean => kind ===
 function mustBeReached(record: StepRecord): boolean {
   // A record flagged as cleanup followed a failure that may not happen in a later try.
   if (record.kind === "message" || record.left_behind || record.cleanup) return false;
-  if (record.key.startsWith(STARTED)) return false;
+  if (record.key.startsWith(STARTED_CHILD_PREFIX)) return false;
   return isOpen(record) || record.state?.idempotency_key !== undefined || isFinished(record);
 }
 
@@ -47,20 +47,20 @@ export class CheckAttempt extends Attempt {
   /** The records as the server has stored them, by key. */
   readonly stored = new Map<string, StepRecord>();
   /** The output that the replay has dropped, because it assumes that the stream already has it. */
-  readonly dropped: Part[] = [];
+  readonly droppedOutput: Part[] = [];
   hasReturned = false;
   error: Error | undefined;
   /** The operation that has thrown `ReplayDiverged`. */
   diverged: Operation | undefined;
-  readonly #added: Added;
+  readonly #added: AddedSteps;
   readonly #stops: Scope[] = [];
 
-  constructor(api: ReadOnlyApi, claim: Claim, added: Added) {
+  constructor(api: ReadOnlyApi, claim: Claim, added: AddedSteps) {
     super({ api, needsSlot: true, send: () => Promise.resolve(), reportFailure: () => {} }, claim);
     this.#added = added;
   }
 
-  override reportUsage(): Promise<UsageAnswer> {
+  override reportUsage(): Promise<UsageResponse> {
     return Promise.resolve({ wait_ms: 0, is_spent: false });
   }
 
@@ -115,7 +115,9 @@ export class CheckAttempt extends Attempt {
     const workOrStop: typeof work = (scope, record) => {
       // Questions and calls continue until they wait, because they first compare themselves with their records.
       const needsStop = hasFunction(scope) || operation.kind === "sleep" || operation.kind === "event";
-      return needsStop && !isFinished(record) && !this.#mayPass(scope) ? this.#stop(scope, {}) : work(scope, record);
+      return needsStop && !isFinished(record) && !this.#mayContinue(scope)
+        ? this.#stop(scope, {})
+        : work(scope, record);
     };
 
     const running = super.operation(operation, workOrStop, within);
@@ -126,11 +128,11 @@ export class CheckAttempt extends Attempt {
   }
 
   override wait(scope: Scope, wait: Wait, condition: () => unknown): Promise<void> {
-    return this.#mayPass(scope) ? super.wait(scope, wait, condition) : this.#stop(scope, wait);
+    return this.#mayContinue(scope) ? super.wait(scope, wait, condition) : this.#stop(scope, wait);
   }
 
   override write(output: Output): Promise<void> {
-    if (this.replay.root.isReplaying && output.type !== undefined) this.dropped.push(output);
+    if (this.replay.root.isReplaying && output.type !== undefined) this.droppedOutput.push(output);
     return super.write(output);
   }
 
@@ -139,7 +141,7 @@ export class CheckAttempt extends Attempt {
   }
 
   /** Whether an operation without a finished record may end. */
-  #mayPass({ operation: { kind, digest }, label, isRestored, order }: Scope): boolean {
+  #mayContinue({ operation: { kind, digest }, label, isRestored, order }: Scope): boolean {
     // In an older library's checkpoint, only the `order` shows that a call has ended.
     if (isRestored) return kind === "call" && order !== undefined;
     const isAdded = kind === "step" && this.#added.has(label);

@@ -24,8 +24,8 @@ Steps do not run, but code outside steps does run.
 
 The exit code is 1 if a task would diverge, and 2 if the check could not run.`;
 
-const DIVERGES = 1;
-const MISUSE = 2;
+const EXIT_DIVERGES = 1;
+const EXIT_CANNOT_CHECK = 2;
 /** How long to wait, after a file's first worker has started, for others that start with it. */
 const OTHER_WORKERS_MS = 100;
 /** How long a loaded file may take to start its worker. */
@@ -39,14 +39,14 @@ const VERDICTS: Record<Verdict, string> = {
   ok: "ok",
 };
 
-const misuse = (message: string): MusterError => new MusterError(message, "misuse");
+const usageError = (message: string): MusterError => new MusterError(message, "misuse");
 
 function addedStep(text: string): [string, unknown] {
   const [name = "", ...result] = text.split("=");
   try {
     return [name, JSON.parse(result.join("=") || "null")];
   } catch {
-    throw misuse(`the --added value for '${name}' is not JSON: use the form --added STEP=JSON`);
+    throw usageError(`the --added value for '${name}' is not JSON: use the form --added STEP=JSON`);
   }
 }
 
@@ -62,7 +62,7 @@ function readArguments(args: string[]) {
   try {
     return { ...parseArgs({ args: args.slice(0, end), allowPositionals: true, options }), rest: args.slice(end + 1) };
   } catch (error) {
-    throw misuse((error as Error).message);
+    throw usageError((error as Error).message);
   }
 }
 
@@ -71,7 +71,7 @@ function readArguments(args: string[]) {
  * returns the workers that have handlers.
  */
 async function workersOf(file: string, args: string[]): Promise<Worker[]> {
-  if (!existsSync(file)) throw misuse(`there is no file named ${file}: check the path`);
+  if (!existsSync(file)) throw usageError(`there is no file named ${file}: check the path`);
   const running = new Set<Worker>();
   const defined = new Set<Worker>();
 
@@ -103,11 +103,11 @@ async function workersOf(file: string, args: string[]): Promise<Worker[]> {
 
 function asText(tasks: CheckedTask[], counts: Record<string, number>): string {
   const idsByFinding = new Map<string, string[]>();
-  for (const [verdict, words] of Object.entries(VERDICTS)) {
+  for (const [verdict, label] of Object.entries(VERDICTS)) {
     for (const { id, capability, problem, advice } of tasks.filter(
       (task) => task.verdict === verdict && task.problem,
     )) {
-      const finding = `${capability}: ${words}\n  ${problem}\n  ${advice}`;
+      const finding = `${capability}: ${label}\n  ${problem}\n  ${advice}`;
       const ids = idsByFinding.get(finding) ?? [];
       ids.push(id);
       idsByFinding.set(finding, ids);
@@ -115,7 +115,7 @@ function asText(tasks: CheckedTask[], counts: Record<string, number>): string {
   }
 
   const findings = [...idsByFinding].map(([finding, ids]) => `${[finding, ...ids].join("\n  ")}\n\n`);
-  const summary = Object.entries(VERDICTS).map(([verdict, words]) => `${counts[verdict]} ${words}`);
+  const summary = Object.entries(VERDICTS).map(([verdict, label]) => `${counts[verdict]} ${label}`);
   return `${findings.join("")}${tasks.length} parked: ${summary.join(", ")}`;
 }
 
@@ -123,16 +123,16 @@ async function reportOn(args: string[]): Promise<{ text: string; code: number }>
   const { values: options, positionals, rest } = readArguments(args);
   if (options.help) return { text: USAGE, code: 0 };
   const [file] = positionals;
-  if (!file || positionals.length > 1) throw misuse(`specify exactly one file.\n\n${USAGE}`);
+  if (!file || positionals.length > 1) throw usageError(`specify exactly one file.\n\n${USAGE}`);
 
   const timeoutMs = Number(options.timeout ?? 30) * 1000;
-  if (!(timeoutMs > 0)) throw misuse("--timeout must be positive");
+  if (!(timeoutMs > 0)) throw usageError("--timeout must be positive");
   const added = new Map(options.added?.map(addedStep));
 
   const workers = await workersOf(file, rest);
   const registrations = workers.flatMap((worker) => [...worker.registrations.values()]);
   if (registrations.length === 0) {
-    throw misuse(
+    throw usageError(
       `${file} has no worker with a handler: pass the file that creates the Worker and registers its handlers`,
     );
   }
@@ -143,7 +143,7 @@ async function reportOn(args: string[]): Promise<{ text: string; code: number }>
     Object.keys(VERDICTS).map((verdict) => [verdict, tasks.filter((task) => task.verdict === verdict).length]),
   );
   const text = options.json ? JSON.stringify({ counts, tasks }) : asText(tasks, counts);
-  return { text, code: counts.diverges ? DIVERGES : 0 };
+  return { text, code: counts.diverges ? EXIT_DIVERGES : 0 };
 }
 
 /** Runs the command and then ends the process, because a handler may hang. */
@@ -161,7 +161,7 @@ export async function check(args: string[]): Promise<void> {
           "call process.exit() while it loads",
       );
     }
-    process.exitCode = exitCode ?? MISUSE;
+    process.exitCode = exitCode ?? EXIT_CANNOT_CHECK;
   });
 
   try {
@@ -170,7 +170,7 @@ export async function check(args: string[]): Promise<void> {
     exitCode = code;
   } catch (error) {
     console.error(`muster-agents: ${error instanceof MusterError ? error.message : inspect(error)}`);
-    exitCode = MISUSE;
+    exitCode = EXIT_CANNOT_CHECK;
   }
 
   process.exit();

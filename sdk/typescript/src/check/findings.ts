@@ -25,7 +25,7 @@ export interface Finding {
 }
 
 const NEW_VERSION = "Undo the change, or declare a new version and keep old workers until these tasks have ended.";
-const BY_HAND = "Part of the handler was not checked. Review your changes to that part by hand.";
+const REVIEW_BY_HAND = "Part of the handler was not checked. Review your changes to that part by hand.";
 
 const finding = (verdict: Verdict, reason: string, step: string | null, problem: string, advice: string): Finding => ({
   verdict,
@@ -60,11 +60,11 @@ export function unreadable(error: Error): Finding {
 /** Returns the finding for a replay. `streamed` has the parts that are final in the task's stream. */
 export function judge(attempt: CheckAttempt, streamed: Part[]): Finding {
   const { unreached, stops, stored, replay } = attempt;
-  const error = attempt.fault ?? attempt.error;
-  if (attempt.hasEnded && !attempt.fault) return RESUMED;
+  const error = attempt.fatalError ?? attempt.error;
+  if (attempt.hasEnded && !attempt.fatalError) return RESUMED;
   if (error) return judgeError(attempt, error, unreached[0]);
   if (unreached[0] && !attempt.hasStopped) {
-    const problem = `The handler did not reach ${recorded(unreached[0])} in time.`;
+    const problem = `The handler did not reach ${describeRecord(unreached[0])} in time.`;
     const advice = "Move slow work into a step, or increase the timeout of the check.";
     return finding("unchecked", "timeout", unreached[0].name, problem, advice);
   }
@@ -73,11 +73,11 @@ export function judge(attempt: CheckAttempt, streamed: Part[]): Finding {
   const failed = steps.filter(({ key }) => !isOpen(stored.get(key) as StepRecord));
 
   // Records that began after a failed step can only be reached through that step, so they do not count as skipped.
-  const passed = unreached.find(({ began = 0 }) => failed.every((scope) => began < scope.began));
-  if (passed) return judgePassed(attempt, passed);
+  const skipped = unreached.find(({ began = 0 }) => failed.every((scope) => began < scope.began));
+  if (skipped) return judgeSkipped(attempt, skipped);
 
-  const late = errorAtEnd(attempt);
-  if (late) return judgeError(attempt, late, unreached[0]);
+  const endError = errorAtEnd(attempt);
+  if (endError) return judgeError(attempt, endError, unreached[0]);
   if (!hasSameText(attempt, textOf(streamed))) {
     const problem =
       "The handler writes text that differs from the text already streamed, so clients would receive a mix of " +
@@ -88,20 +88,20 @@ export function judge(attempt: CheckAttempt, streamed: Part[]): Finding {
     return finding("diverges", "output_differs", null, problem, advice);
   }
 
-  const [hiding] = unreached[0] ? failed : steps.filter(({ key }) => replay.records.inside(key).length > 0);
-  const outer = hiding?.path[1];
+  const [unfinishedStep] = unreached[0] ? failed : steps.filter(({ key }) => replay.records.inside(key).length > 0);
+  const outer = unfinishedStep?.path[1];
   if (!outer) return OK;
 
   const problem =
-    `The check stopped at the ${named(outer.operation.kind, outer.label)}. That operation would have to ` +
+    `The check stopped at the ${describeOperation(outer.operation.kind, outer.label)}. That operation would have to ` +
     "run again, but the check only replays recorded results.";
-  return finding("unchecked", "unfinished_step", outer.label, problem, BY_HAND);
+  return finding("unchecked", "unfinished_step", outer.label, problem, REVIEW_BY_HAND);
 }
 
 /** A sleep has no name, and a question without an id is named after its kind. */
-const named = (kind = "map", name = ""): string => (name && name !== kind ? `${kind} '${name}'` : kind);
+const describeOperation = (kind = "map", name = ""): string => (name && name !== kind ? `${kind} '${name}'` : kind);
 
-const recorded = ({ kind, name }: StepRecord): string => `the recorded ${named(kind, name)}`;
+const describeRecord = ({ kind, name }: StepRecord): string => `the recorded ${describeOperation(kind, name)}`;
 
 function judgeError(attempt: CheckAttempt, error: Error, unreached: StepRecord | undefined): Finding {
   if (error instanceof ReplayDiverged) {
@@ -111,8 +111,8 @@ function judgeError(attempt: CheckAttempt, error: Error, unreached: StepRecord |
   if ([NotFound, Unauthorized, Conflict, Unavailable].some((Class) => error instanceof Class)) return unreadable(error);
 
   const step = unreached?.name ?? null;
-  const place = unreached ? `before ${recorded(unreached)}` : "after its recorded operations";
-  const problem = `The handler raises ${error.name} ${place}: ${error.message}`;
+  const location = unreached ? `before ${describeRecord(unreached)}` : "after its recorded operations";
+  const problem = `The handler raises ${error.name} ${location}: ${error.message}`;
 
   // A task that is waiting for its next try may have thrown the same error with the old code.
   const isNew = unreached !== undefined || attempt.stops.length > 0 || isFatal(error);
@@ -121,14 +121,14 @@ function judgeError(attempt: CheckAttempt, error: Error, unreached: StepRecord |
 }
 
 /** Returns the finding for a record that the replay has not reached. */
-function judgePassed(attempt: CheckAttempt, record: StepRecord): Finding {
+function judgeSkipped(attempt: CheckAttempt, record: StepRecord): Finding {
   const diverges = (reason: string, problem: string, advice = NEW_VERSION): Finding =>
     finding("diverges", reason, record.name, problem, advice);
-  if (attempt.hasReturned) return diverges("ends_early", `The handler ends before ${recorded(record)}.`);
+  if (attempt.hasReturned) return diverges("ends_early", `The handler ends before ${describeRecord(record)}.`);
 
   const added = attempt.stops.flatMap(({ path }) => path.slice(1)).find(({ isRestored }) => !isRestored);
-  if (!added) return diverges("left_behind", `The handler skips ${recorded(record)}.`);
-  const problem = `The handler reaches a new ${named(added.operation.kind, added.label)} before ${recorded(record)}`;
+  if (!added) return diverges("left_behind", `The handler skips ${describeRecord(record)}.`);
+  const problem = `The handler reaches a new ${describeOperation(added.operation.kind, added.label)} before ${describeRecord(record)}`;
   if (added.operation.kind === "step") {
     const ifRenamed = "If you renamed the step, set `formerly` to its former name so that it does not run again.";
     const ifAdded = `If you added the step, check again with \`--added ${added.label}\`.`;
@@ -154,19 +154,19 @@ function errorAtEnd({ replay, hasReturned, stops }: CheckAttempt): Error | undef
 }
 
 /** Whether the handler's own text appears in the stream in the same order, and the records account for the rest. */
-function hasSameText({ dropped, stored, replay }: CheckAttempt, streamed: string): boolean {
-  let at = 0;
+function hasSameText({ droppedOutput: dropped, stored, replay }: CheckAttempt, streamed: string): boolean {
+  let offset = 0;
   // Parts with an id are skipped, because they are merged at the position of their first fragment.
   for (const piece of dropped.filter(({ id }) => id === undefined).map((part) => textOf([part]))) {
-    const found = streamed.indexOf(piece, at);
+    const found = streamed.indexOf(piece, offset);
     if (found < 0) return false;
-    at = found + piece.length;
+    offset = found + piece.length;
   }
 
   if (![...stored.values()].every(hasAllOutput)) return true;
   const records = replay.records.inside(ROOT).flatMap(({ key }) => stored.get(key) ?? []);
-  const ofSteps = records.flatMap(({ marks, output = [] }) => (marks ? (output as Part[]) : []));
-  return textOf([...dropped, ...ofSteps]).length === streamed.length;
+  const stepOutput = records.flatMap(({ marks, output = [] }) => (marks ? (output as Part[]) : []));
+  return textOf([...dropped, ...stepOutput]).length === streamed.length;
 }
 
 /**

@@ -5,10 +5,10 @@ import { InvalidRequest, NotFound } from "../client/errors.js";
 import type { Part } from "../client/values.js";
 import { callHandler, type Registration } from "../worker/consumer.js";
 import { canonicalName } from "../worker/terms.js";
-import { taskOf } from "../worker/task.js";
+import { createWorkerTask } from "../worker/task.js";
 import type { Claim } from "../worker/transport.js";
 import { tolerateInterruptions } from "../worker/uncaught.js";
-import { type Added, CheckAttempt, type ReadOnlyApi } from "./attempt.js";
+import { type AddedSteps, CheckAttempt, type ReadOnlyApi } from "./attempt.js";
 import { type Finding, judge, OK, RESUMED, unreadable, unserved } from "./findings.js";
 
 const REPLAYS_AT_ONCE = 16;
@@ -26,7 +26,7 @@ interface ParkedTask {
  */
 export type CheckedTask = ParkedTask & Finding;
 
-interface Stopped {
+interface StoppedReplay {
   attempt: CheckAttempt;
   streamed: Part[];
   deadline: number;
@@ -36,11 +36,11 @@ const nextClaim = (api: ReadOnlyApi, id: string): Promise<Claim> => api.request(
 
 export class Check {
   readonly #queued: (() => void)[] = [];
-  #replays = 0;
+  #activeReplays = 0;
 
   constructor(
     readonly registrations: Registration[],
-    readonly added: Added,
+    readonly added: AddedSteps,
     readonly timeoutMs: number,
   ) {}
 
@@ -57,12 +57,16 @@ export class Check {
   }
 
   async #check(api: ReadOnlyApi, { id, capability, version }: ParkedTask): Promise<Finding> {
-    const alike = this.registrations.filter((served) => canonicalName(served.capability) === canonicalName(capability));
-    const serving = alike.find((served) => [null, served.version, ...(served.continues ?? [])].includes(version));
-    if (!serving) return unserved(capability, version, alike.length > 0);
+    const sameCapability = this.registrations.filter(
+      (registration) => canonicalName(registration.capability) === canonicalName(capability),
+    );
+    const matching = sameCapability.find((registration) =>
+      [null, registration.version, ...(registration.continues ?? [])].includes(version),
+    );
+    if (!matching) return unserved(capability, version, sameCapability.length > 0);
 
     try {
-      const stopped = await this.#inSlot(() => this.#replay(api, id, serving));
+      const stopped = await this.#withReplayLimit(() => this.#replay(api, id, matching));
       return stopped ? await this.#judge(api, stopped) : OK;
     } catch (error) {
       if (error instanceof NotFound) return RESUMED;
@@ -71,32 +75,32 @@ export class Check {
     }
   }
 
-  async #inSlot<T>(work: () => Promise<T>): Promise<T> {
-    this.#replays += 1;
-    if (this.#replays > REPLAYS_AT_ONCE) await new Promise<void>((resolve) => this.#queued.push(resolve));
+  async #withReplayLimit<T>(work: () => Promise<T>): Promise<T> {
+    this.#activeReplays += 1;
+    if (this.#activeReplays > REPLAYS_AT_ONCE) await new Promise<void>((resolve) => this.#queued.push(resolve));
     try {
       return await work();
     } finally {
-      this.#replays -= 1;
+      this.#activeReplays -= 1;
       this.#queued.shift()?.();
     }
   }
 
-  async #replay(api: ReadOnlyApi, id: string, served: Registration): Promise<Stopped | undefined> {
+  async #replay(api: ReadOnlyApi, id: string, registration: Registration): Promise<StoppedReplay | undefined> {
     const claim = await nextClaim(api, id);
     // A task without records starts from the beginning. Its handler would do all its work here, with nothing to compare
     // it to.
     if (!claim.records && !claim.checkpoint) return undefined;
     const { parts: streamed } = await api.turn(id);
     const attempt = new CheckAttempt(api, claim, this.added);
-    await attempt.start(() => callHandler(served, taskOf(attempt)));
+    await attempt.start(() => callHandler(registration, createWorkerTask(attempt)));
     const deadline = performance.now() + this.timeoutMs;
     await attempt.untilStopped(deadline);
     return { attempt, streamed, deadline };
   }
 
   /** Runs outside the limit on concurrent replays, because it mostly waits. */
-  async #judge(api: ReadOnlyApi, { attempt, streamed, deadline }: Stopped): Promise<Finding> {
+  async #judge(api: ReadOnlyApi, { attempt, streamed, deadline }: StoppedReplay): Promise<Finding> {
     await attempt.awaitOtherBranches(deadline);
     const finding = judge(attempt, streamed);
     attempt.interrupt("parked", { isLost: true });

@@ -9,8 +9,8 @@ const DECIMAL = /^(\d+)(?:\.(\d{1,6})0*)?$/;
 /** Parses an amount into millionths. It never rounds, so a number such as `0.1 + 0.2` is an error. */
 export function toMicros(amount: unknown, name = "an amount"): bigint {
   const isScalar = typeof amount === "string" || typeof amount === "number";
-  const [, whole, fraction = ""] = (isScalar && DECIMAL.exec(String(amount))) || [];
-  const micros = whole && BigInt(whole) * MICROS_PER_UNIT + BigInt(fraction.padEnd(6, "0"));
+  const [, integerPart, fraction = ""] = (isScalar && DECIMAL.exec(String(amount))) || [];
+  const micros = integerPart && BigInt(integerPart) * MICROS_PER_UNIT + BigInt(fraction.padEnd(6, "0"));
   if (typeof micros === "bigint" && micros <= MICROS_MAX) return micros;
 
   const rule = 'must be a decimal number that is 0 or more and has at most six decimal places, such as "2.50"';

@@ -2,7 +2,7 @@
 
 import { routeTo, uploadRouteTo } from "#network";
 import { Conflict, InvalidRequest, MusterError, NotFound, Unauthorized, Unavailable } from "./errors.js";
-import type { Route, Sending } from "./route.js";
+import type { HttpRoute, HttpRequest } from "./route.js";
 import { findUrl, Key, type KeyFunction } from "./settings.js";
 import type { Fields, Turn } from "./values.js";
 
@@ -43,7 +43,7 @@ interface Envelope {
 }
 
 /** The state of one request or stream across its retries. */
-interface Tries {
+interface RetryState {
   /**
    * The key is reused until the server rejects it, because the function that returns a key may also fail during an
    * outage.
@@ -80,11 +80,11 @@ export function pathOf(collection: string, name: string): string {
 export class Api {
   readonly url: string;
   readonly key: Key;
-  readonly #route: Route | undefined;
+  readonly #route: HttpRoute | undefined;
   readonly #queued: (() => void)[] = [];
-  #uploadRoute: Route | undefined;
-  #requests = 0;
-  #patienceMs = FIRST_CONTACT_MS;
+  #uploadRoute: HttpRoute | undefined;
+  #activeRequests = 0;
+  #retryForMs = FIRST_CONTACT_MS;
 
   constructor({ url, key }: ConnectionOptions, keyName: string) {
     this.url = findUrl(url);
@@ -104,58 +104,61 @@ export class Api {
 
   /** Uploads a file. Retrying is safe, because the server stores a repeated upload only once. */
   async upload<T>(path: string, body: Blob, mediaType: string): Promise<T> {
-    const tries: Tries = { key: await this.key.current(), failures: [] };
+    const retryState: RetryState = { key: await this.key.current(), failures: [] };
     for (;;) {
       try {
-        const headers = { ...headersWith(tries.key), "content-type": mediaType };
+        const headers = { ...headersWith(retryState.key), "content-type": mediaType };
         return (await this.#sendOnce(path, { method: "POST", body, headers })).data as T;
       } catch (error) {
         // A local file that was changed or deleted fails like a network error. Reading it here throws the real error
         // instead.
         await body.slice(-1).arrayBuffer();
-        await this.#recover(error, tries);
+        await this.#prepareRetry(error, retryState);
       }
     }
   }
 
   /** Downloads exactly `size` bytes. After an interruption, it requests only the rest. */
   async *bytes(path: string, size: number): AsyncGenerator<Uint8Array, void> {
-    const tries: Tries = { key: await this.key.current(), failures: [] };
-    let given = 0;
-    while (given < size) {
+    const retryState: RetryState = { key: await this.key.current(), failures: [] };
+    let yieldedBytes = 0;
+    while (yieldedBytes < size) {
       const connection = new AbortController();
       try {
-        const headers = { ...headersWith(tries.key), ...(given > 0 && { range: `bytes=${given}-` }) };
-        const response = await this.#receive(this.#fetch(path, { headers, signal: connection.signal }), connection);
+        const headers = {
+          ...headersWith(retryState.key),
+          ...(yieldedBytes > 0 && { range: `bytes=${yieldedBytes}-` }),
+        };
+        const response = await this.#withTimeout(this.#fetch(path, { headers, signal: connection.signal }), connection);
         if (!response.body || (response.status !== 200 && response.status !== 206)) {
-          throw this.#refusal(response.status, parse(await this.#receive(response.text(), connection)));
+          throw this.#responseError(response.status, parse(await this.#withTimeout(response.text(), connection)));
         }
 
         const reader = (response.body as ReadableStream<Uint8Array>).getReader();
         // A proxy may ignore the range and send the file from its start.
-        let place = response.status === 206 ? given : 0;
+        let offset = response.status === 206 ? yieldedBytes : 0;
         for (;;) {
-          const { value } = await this.#receive(reader.read(), connection);
+          const { value } = await this.#withTimeout(reader.read(), connection);
           if (!value) break;
-          place += value.length;
-          if (place > size) {
+          offset += value.length;
+          if (offset > size) {
             throw new MusterError(
               `the download from ${this.url} returned more bytes than the size of the file`,
               "invalid_response",
             );
           }
 
-          if (place <= given) continue;
-          const piece = value.subarray(given - place);
-          given = place;
-          tries.failures.length = 0;
-          tries.hasRenewed = false;
+          if (offset <= yieldedBytes) continue;
+          const piece = value.subarray(yieldedBytes - offset);
+          yieldedBytes = offset;
+          retryState.failures.length = 0;
+          retryState.hasRenewed = false;
           yield piece;
         }
 
-        if (given < size) throw this.unreachable("the download was interrupted");
+        if (yieldedBytes < size) throw this.unreachable("the download was interrupted");
       } catch (error) {
-        if (given < size || !(error instanceof Unavailable)) await this.#recover(error, tries);
+        if (yieldedBytes < size || !(error instanceof Unavailable)) await this.#prepareRetry(error, retryState);
       } finally {
         connection.abort();
       }
@@ -175,17 +178,17 @@ export class Api {
   }
 
   /** Fetches pages until the list ends or they contain at least `minItems` items. */
-  async #pages<T>(path: string, enough = Infinity): Promise<T[][]> {
+  async #pages<T>(path: string, minItems = Infinity): Promise<T[][]> {
     const pages: T[][] = [];
-    let page = path;
+    let pagePath = path;
     let count = 0;
 
     for (;;) {
-      const { data, meta } = await this.#envelope("GET", page);
+      const { data, meta } = await this.#envelope("GET", pagePath);
       pages.push(data as T[]);
       count += (data as T[]).length;
-      if (!meta?.pagination?.cursor || count >= enough) return pages;
-      page = `${path}${path.includes("?") ? "&" : "?"}cursor=${encodeURIComponent(meta.pagination.cursor)}`;
+      if (!meta?.pagination?.cursor || count >= minItems) return pages;
+      pagePath = `${path}${path.includes("?") ? "&" : "?"}cursor=${encodeURIComponent(meta.pagination.cursor)}`;
     }
   }
 
@@ -197,7 +200,7 @@ export class Api {
    * Yields server-sent events. It reconnects after every interruption, so the caller decides when the stream has ended.
    */
   async *events<T>(path: string, after: string, signal?: AbortSignal): AsyncGenerator<T, never> {
-    const tries: Tries = { key: await this.key.current(), failures: [] };
+    const retryState: RetryState = { key: await this.key.current(), failures: [] };
     for (;;) {
       const connection = new AbortController();
       const disconnect = (): void => connection.abort();
@@ -205,19 +208,19 @@ export class Api {
       signal?.addEventListener("abort", disconnect);
 
       try {
-        const headers = { ...headersWith(tries.key), accept: "text/event-stream", "last-event-id": after };
-        const response = await this.#receive(this.#fetch(path, { headers, signal: connection.signal }), connection);
+        const headers = { ...headersWith(retryState.key), accept: "text/event-stream", "last-event-id": after };
+        const response = await this.#withTimeout(this.#fetch(path, { headers, signal: connection.signal }), connection);
         if (!response.body || !response.headers.get("content-type")?.includes("text/event-stream")) {
-          throw this.#refusal(response.status, parse(await this.#receive(response.text(), connection)));
+          throw this.#responseError(response.status, parse(await this.#withTimeout(response.text(), connection)));
         }
 
-        this.#patienceMs = OUTAGE_MS;
+        this.#retryForMs = OUTAGE_MS;
         const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();
         for await (const { id, event, data } of readEvents(
-          async () => (await this.#receive(reader.read(), connection)).value,
+          async () => (await this.#withTimeout(reader.read(), connection)).value,
         )) {
           if (event === "stream.interrupted") break;
-          tries.failures.length = 0;
+          retryState.failures.length = 0;
           after = id ?? after;
           yield { event, ...JSON.parse(data ?? "{}") } as T;
         }
@@ -225,7 +228,7 @@ export class Api {
         throw this.unreachable("the stream was interrupted");
       } catch (error) {
         signal?.throwIfAborted();
-        await this.#recover(error, tries);
+        await this.#prepareRetry(error, retryState);
       } finally {
         signal?.removeEventListener("abort", disconnect);
         disconnect();
@@ -233,58 +236,58 @@ export class Api {
     }
   }
 
-  unreachable(why: string): Unavailable {
+  unreachable(reason: string): Unavailable {
     const proxy = this.#route?.proxy;
     const route = proxy ? ` through the proxy ${proxy}` : "";
     const advice = proxy ? "add Muster's host name to NO_PROXY" : "start it with `muster dev`";
     return new Unavailable(
-      `Cannot reach Muster at ${this.url}${route} (${why}): ${advice}, or correct MUSTER_URL.`,
+      `Cannot reach Muster at ${this.url}${route} (${reason}): ${advice}, or correct MUSTER_URL.`,
       "unreachable",
     );
   }
 
   async #envelope(method: string, path: string, body?: object): Promise<Envelope> {
     const init = { method, body: body ? JSON.stringify(body) : null };
-    const tries: Tries = { key: await this.key.current(), failures: [] };
+    const retryState: RetryState = { key: await this.key.current(), failures: [] };
     for (;;) {
       try {
-        return await this.#sendOnce(path, { ...init, headers: headersWith(tries.key) });
+        return await this.#sendOnce(path, { ...init, headers: headersWith(retryState.key) });
       } catch (error) {
-        await this.#recover(error, tries);
+        await this.#prepareRetry(error, retryState);
       }
     }
   }
 
-  async #sendOnce(path: string, init: Omit<Sending, "signal">): Promise<Envelope> {
-    this.#requests += 1;
-    if (this.#requests > CONCURRENT_REQUESTS) await new Promise<void>((resolve) => this.#queued.push(resolve));
+  async #sendOnce(path: string, init: Omit<HttpRequest, "signal">): Promise<Envelope> {
+    this.#activeRequests += 1;
+    if (this.#activeRequests > CONCURRENT_REQUESTS) await new Promise<void>((resolve) => this.#queued.push(resolve));
 
     try {
       const connection = new AbortController();
       const sendingMs = init.body instanceof Blob ? init.body.size / UPLOAD_BYTES_PER_MS_MIN : 0;
-      const sending = this.#fetch(path, { ...init, signal: connection.signal });
-      const response = await this.#receive(sending, connection, sendingMs);
+      const request = this.#fetch(path, { ...init, signal: connection.signal });
+      const response = await this.#withTimeout(request, connection, sendingMs);
 
-      const envelope = parse(await this.#receive(response.text(), connection));
-      const isOfMuster = "data" in envelope || "token" in envelope || "delivered" in envelope;
-      if (isOfMuster) this.#patienceMs = OUTAGE_MS;
-      if (!response.ok || !isOfMuster) throw this.#refusal(response.status, envelope);
+      const envelope = parse(await this.#withTimeout(response.text(), connection));
+      const isFromMuster = "data" in envelope || "token" in envelope || "delivered" in envelope;
+      if (isFromMuster) this.#retryForMs = OUTAGE_MS;
+      if (!response.ok || !isFromMuster) throw this.#responseError(response.status, envelope);
       return envelope;
     } finally {
-      this.#requests -= 1;
+      this.#activeRequests -= 1;
       this.#queued.shift()?.();
     }
   }
 
-  #fetch(path: string, sending: Sending): Promise<Response> {
-    const isUpload = sending.body instanceof Blob;
+  #fetch(path: string, request: HttpRequest): Promise<Response> {
+    const isUpload = request.body instanceof Blob;
     if (isUpload) this.#uploadRoute ??= uploadRouteTo(this.url);
 
     const route = isUpload ? this.#uploadRoute : this.#route;
-    return route ? route.fetch(this.url + path, sending) : fetch(this.url + path, sending);
+    return route ? route.fetch(this.url + path, request) : fetch(this.url + path, request);
   }
 
-  async #receive<T>(receiving: Promise<T>, connection: AbortController, extraMs = 0): Promise<T> {
+  async #withTimeout<T>(receiving: Promise<T>, connection: AbortController, extraMs = 0): Promise<T> {
     const timer = setTimeout(() => connection.abort(), SILENCE_MAX_MS + extraMs);
     try {
       return await receiving;
@@ -297,22 +300,22 @@ export class Api {
   }
 
   /** Prepares the next try, or throws the error. */
-  async #recover(error: unknown, tries: Tries): Promise<void> {
-    tries.hasRenewed = error instanceof Unauthorized && this.key.isRenewable && !tries.hasRenewed;
-    if (tries.hasRenewed) {
-      tries.key = await this.key.current();
+  async #prepareRetry(error: unknown, retryState: RetryState): Promise<void> {
+    retryState.hasRenewed = error instanceof Unauthorized && this.key.isRenewable && !retryState.hasRenewed;
+    if (retryState.hasRenewed) {
+      retryState.key = await this.key.current();
       return;
     }
 
-    const { failures } = tries;
-    const [since = performance.now()] = failures;
-    if (!(error instanceof Unavailable) || performance.now() - since > this.#patienceMs) throw error;
+    const { failures } = retryState;
+    const [firstFailureAt = performance.now()] = failures;
+    if (!(error instanceof Unavailable) || performance.now() - firstFailureAt > this.#retryForMs) throw error;
 
     failures.push(performance.now());
     await backOff(failures.length, error);
   }
 
-  #refusal(status: number, envelope: Envelope): MusterError {
+  #responseError(status: number, envelope: Envelope): MusterError {
     const [first] = envelope.errors ?? [];
     const { message, details = {} } = first ?? { message: envelope.message, details: { reason: envelope.error } };
     const code = message && typeof details.reason === "string" ? details.reason : "unreachable";
@@ -324,10 +327,11 @@ export class Api {
       route_not_found: `${this.url} does not have this API route: correct MUSTER_URL, or upgrade the server.`,
     };
 
-    const mayPass =
+    const isTemporary =
       (status === 408 || status === 429 || status >= 500 || code === "idempotency_pending") &&
       code !== "agent_unavailable";
-    const Class = mayPass ? Unavailable : (ERROR_CLASSES[code === "task_ended" ? 409 : status] ?? InvalidRequest);
+    const effectiveStatus = code === "task_ended" ? 409 : status;
+    const Class = isTemporary ? Unavailable : (ERROR_CLASSES[effectiveStatus] ?? InvalidRequest);
 
     return new Class(
       advice[code] ?? message ?? code,

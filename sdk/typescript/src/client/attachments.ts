@@ -83,8 +83,8 @@ export class Attachments {
 
     const newest = stored.reverse().slice(0, this.#filesLeft);
     this.#filesLeft -= newest.length;
-    const found = await Promise.all(newest.map(({ id }) => unlessDeleted(this.#transfers.metadata(id))));
-    await Promise.all(newest.map(({ part }, place) => this.#loadOne(part, found[place])));
+    const storedFiles = await Promise.all(newest.map(({ id }) => unlessDeleted(this.#transfers.metadata(id))));
+    await Promise.all(newest.map(({ part }, index) => this.#loadOne(part, storedFiles[index])));
   }
 
   /** Deducts from the byte limit before it awaits anything, so that the files count in the order of the calls. */

@@ -1,7 +1,11 @@
 // Decodes text of an unknown encoding. It tries the byte order mark, the declared charset, UTF-8 and Windows-1252, in
 // that order.
 
-const MARKS = Object.entries({ "utf-8": [0xef, 0xbb, 0xbf], "utf-16le": [0xff, 0xfe], "utf-16be": [0xfe, 0xff] });
+const BYTE_ORDER_MARKS = Object.entries({
+  "utf-8": [0xef, 0xbb, 0xbf],
+  "utf-16le": [0xff, 0xfe],
+  "utf-16be": [0xfe, 0xff],
+});
 
 function decodeAs(encoding: string, bytes: Uint8Array, fatal: boolean): string {
   const decoder = new TextDecoder(encoding, { fatal });
@@ -19,7 +23,7 @@ function isValid(encoding: string, bytes: Uint8Array): boolean {
 }
 
 function encodingOf(bytes: Uint8Array, mediaType: string): string {
-  const marked = MARKS.find(([, mark]) => mark.every((byte, place) => bytes[place] === byte));
+  const marked = BYTE_ORDER_MARKS.find(([, mark]) => mark.every((byte, index) => bytes[index] === byte));
   if (marked) return marked[0];
   const declared = /;\s*charset\s*=\s*["']?([\w.:-]+)/.exec(mediaType.toLowerCase())?.[1];
   // Many programs declare ASCII for any content.

@@ -9,7 +9,7 @@ import type { Accepted, Parsed, Schema } from "./schema.js";
 import { turnRequest } from "./submission.js";
 import { withProviderId } from "./targets.js";
 import { TaskHandle } from "./task-handle.js";
-import { resolve, type TaskType } from "./task-type.js";
+import { splitTarget, type TaskType } from "./task-type.js";
 import { Transfers } from "./transfers.js";
 import type { Turn } from "./values.js";
 
@@ -70,7 +70,7 @@ export class Conversation {
   ): Promise<TaskHandle> {
     const request = await withProviderId(this.#api, turnRequest(field, message, target, options));
     const turn = await this.#api.request<Turn>("POST", this.#path("/turns"), request);
-    return TaskHandle.submitted(this.#api, turn, options, resolve(target)[1]);
+    return TaskHandle.submitted(this.#api, turn, options, splitTarget(target)[1]);
   }
 
   /** Returns all turns, oldest first. The list is empty if no message has been sent yet. */
@@ -94,8 +94,8 @@ export class Conversation {
   async history(options: HistoryFiles = {}): Promise<History> {
     const attachments = new Attachments(new Transfers(this.#api), options);
     const turns = await this.#turns(`${this.#path("/turns")}${this.#query ? "&" : "?"}files=reference`);
-    const seen = turns.map((turn) => (turn.is_instruction ? { ...turn, message: null } : turn));
-    return historyOf(await attachments.loadTurns(seen));
+    const visibleTurns = turns.map((turn) => (turn.is_instruction ? { ...turn, message: null } : turn));
+    return historyOf(await attachments.loadTurns(visibleTurns));
   }
 
   /** Sets the title of the conversation. A title can have at most 200 characters. */

@@ -16,12 +16,14 @@ const valueAt = (root: unknown, path: string[]): unknown =>
  */
 function lostPaths(options: unknown, path: string[] = []): string[][] {
   return entriesOf(options).flatMap(([option, value]) => {
-    const here = [...path, option];
-    if (option === "task") return lostPaths(value, here);
-    if (option === "exceptions") return entriesOf(value).flatMap(([name, own]) => lostPaths(own, [...here, name]));
-    if (!NAMED_VALUES.includes(option)) return Number.isNaN(value) ? [here] : [];
-    if (value instanceof Map) return [...value.keys()].map((name) => [...here, String(name)]);
-    return entriesOf(value).flatMap(([name, entry]) => (entry === undefined ? [[...here, name]] : []));
+    const optionPath = [...path, option];
+    if (option === "task") return lostPaths(value, optionPath);
+    if (option === "exceptions") {
+      return entriesOf(value).flatMap(([name, limits]) => lostPaths(limits, [...optionPath, name]));
+    }
+    if (!NAMED_VALUES.includes(option)) return Number.isNaN(value) ? [optionPath] : [];
+    if (value instanceof Map) return [...value.keys()].map((name) => [...optionPath, String(name)]);
+    return entriesOf(value).flatMap(([name, entry]) => (entry === undefined ? [[...optionPath, name]] : []));
   });
 }
 

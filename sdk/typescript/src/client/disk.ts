@@ -29,12 +29,12 @@ export const disk: Disk | undefined = {
   },
 
   async write(path, pieces) {
-    const unfinished = join(dirname(path), `.muster-${randomUUID()}`);
+    const temporaryPath = join(dirname(path), `.muster-${randomUUID()}`);
     try {
-      await writeFile(unfinished, pieces, { flag: "wx" });
-      await rename(unfinished, path);
+      await writeFile(temporaryPath, pieces, { flag: "wx" });
+      await rename(temporaryPath, path);
     } finally {
-      await rm(unfinished, { force: true });
+      await rm(temporaryPath, { force: true });
     }
   },
 };

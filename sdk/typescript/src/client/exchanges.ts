@@ -4,7 +4,7 @@
 // At most one system message comes first. Then the user and the assistant alternate, starting with the user. The
 // assistant may call tools before it answers, and each call has a unique id and a result.
 
-import { File, withoutFiles } from "./files.js";
+import { HistoryFile, withoutFiles } from "./files.js";
 import { fieldsAt, isReasoning, Reasoning } from "./reasoning.js";
 import { asText, type Fields, type Part } from "./values.js";
 
@@ -29,7 +29,7 @@ const SYSTEM_ROLES = ["system", "developer"];
 const CALL_ID = /^[\w-]{1,40}$/;
 const NAME_CHARS_MAX = 64;
 /** A longer text may be the reason why its turn failed. The unit is characters, or bytes for a file. */
-const HARMLESS_LENGTH_MAX = 32 * 1024;
+const SUSPECT_LENGTH_MAX = 32 * 1024;
 
 /** Whether a text is only whitespace in any of the libraries' languages, so that all three libraries agree. */
 const isBlank = (text: string): boolean => !/[^\s\x1c-\x1f\x85]/.test(text);
@@ -59,9 +59,9 @@ class ToolCall {
     }
   }
 
-  end(result: Fields, isOlder: boolean): void {
+  end(result: Fields, usesOlderFormat: boolean): void {
     const error = result.denied ? "denied" : (result.error ?? undefined);
-    const text = asText(withoutFiles(error ?? result.output, isOlder));
+    const text = asText(withoutFiles(error ?? result.output, usesOlderFormat));
     this.hasResult = true;
     this.isError = error !== undefined;
     // Anthropic rejects an error without text.
@@ -74,11 +74,11 @@ class ToolCall {
  * task that an older library started must keep getting the same message lists. Those decode fewer charsets, and lack
  * the reasons for denials and the AI SDK's file names.
  */
-export const olderMessages = new WeakSet<HistoryMessage>();
+export const olderFormatMessages = new WeakSet<HistoryMessage>();
 
 /** One message as every provider accepts it, together with the results of its tool calls. */
-export class Exchange {
-  readonly files: File[] = [];
+export class NormalizedMessage {
+  readonly files: HistoryFile[] = [];
   readonly calls: ToolCall[] = [];
   readonly reasoning = new Reasoning();
 
@@ -106,7 +106,7 @@ export class Exchange {
     paragraphs.splice(0, paragraphs.length, text.slice(0, end));
   }
 
-  extend(later: Exchange): void {
+  extend(later: NormalizedMessage): void {
     this.paragraphs.push(...later.paragraphs);
     this.files.push(...later.files);
     this.calls.push(...later.calls);
@@ -116,56 +116,59 @@ export class Exchange {
 }
 
 /** Normalizes the messages. A file that the provider's API does not support is replaced with text. */
-export function exchangesOf(messages: HistoryMessage[], suits: (file: File) => boolean): Exchange[] {
-  const reader = new Reader(suits);
-  for (const [place, message] of messages.entries()) reader.read(message, place === messages.length - 1);
-  const said = reader.exchanges.filter(({ role, isEmpty }) => role === "user" || !isEmpty);
-  if (said.length === 0) return [];
+export function normalizeMessages(
+  messages: HistoryMessage[],
+  isSupported: (file: HistoryFile) => boolean,
+): NormalizedMessage[] {
+  const reader = new HistoryReader(isSupported);
+  for (const [index, message] of messages.entries()) reader.read(message, index === messages.length - 1);
+  const nonEmpty = reader.messages.filter(({ role, isEmpty }) => role === "user" || !isEmpty);
+  if (nonEmpty.length === 0) return [];
 
-  const [system, ...later] = said.filter(({ role }) => SYSTEM_ROLES.includes(role));
-  for (const exchange of later) system?.extend(exchange);
-  return [...(system ? [system] : []), ...alternating(said.filter(({ role }) => !SYSTEM_ROLES.includes(role)))];
+  const [system, ...later] = nonEmpty.filter(({ role }) => SYSTEM_ROLES.includes(role));
+  for (const normalized of later) system?.extend(normalized);
+  return [...(system ? [system] : []), ...alternating(nonEmpty.filter(({ role }) => !SYSTEM_ROLES.includes(role)))];
 }
 
-function alternating(exchanges: Exchange[]): Exchange[] {
-  const listed = [new Exchange("user")];
-  for (const exchange of exchanges) {
-    const last = listed.at(-1);
-    if (last?.hasCalls && exchange.role === "user") listed.push(new Exchange("assistant", [NO_ANSWER]));
-    if (last?.role === exchange.role && !last.hasCalls) last.extend(exchange);
-    else listed.push(exchange);
+function alternating(normalizedMessages: NormalizedMessage[]): NormalizedMessage[] {
+  const ordered = [new NormalizedMessage("user")];
+  for (const normalized of normalizedMessages) {
+    const last = ordered.at(-1);
+    if (last?.hasCalls && normalized.role === "user") ordered.push(new NormalizedMessage("assistant", [NO_ANSWER]));
+    if (last?.role === normalized.role && !last.hasCalls) last.extend(normalized);
+    else ordered.push(normalized);
   }
-  return listed.map((exchange) => (exchange.isEmpty ? new Exchange("user", [NO_MESSAGE]) : exchange));
+  return ordered.map((normalized) => (normalized.isEmpty ? new NormalizedMessage("user", [NO_MESSAGE]) : normalized));
 }
 
 /** Splits history messages into normalized messages, and matches each tool result to its call. */
-class Reader {
-  readonly exchanges: Exchange[] = [];
-  readonly #suits: (file: File) => boolean;
+class HistoryReader {
+  readonly messages: NormalizedMessage[] = [];
+  readonly #isSupported: (file: HistoryFile) => boolean;
   /** The last normalized message, if it belongs to the history message that is being read. */
-  #open: Exchange | undefined;
+  #current: NormalizedMessage | undefined;
   /** Whether a text would continue the last paragraph. */
   #isInText = false;
   #isSuspect = false;
-  #isOlder = false;
+  #usesOlderFormat = false;
   /** The newest message that contains each tool call id. Some models reuse ids in every reply. */
-  readonly #callers = new Map<string, Exchange>();
+  readonly #messageByCallId = new Map<string, NormalizedMessage>();
   /** The ids of the calls that the client was asked to run, by question id. */
-  readonly #asked = new Map<unknown, string>();
+  readonly #clientCalls = new Map<unknown, string>();
   /** The ids of the calls that need approval, by question id. */
   readonly #approvals = new Map<unknown, string>();
   /** The reason for each denial, by call id. */
-  readonly #reasons = new Map<string, string>();
-  readonly #ids = new Set<string>();
+  readonly #denialReasons = new Map<string, string>();
+  readonly #usedCallIds = new Set<string>();
 
-  constructor(suits: (file: File) => boolean) {
-    this.#suits = suits;
+  constructor(isSupported: (file: HistoryFile) => boolean) {
+    this.#isSupported = isSupported;
   }
 
   read(message: HistoryMessage, isLast: boolean): void {
     const role = [...SYSTEM_ROLES, "assistant", "tool"].includes(message.role) ? message.role : "user";
-    this.#isOlder = olderMessages.has(message);
-    this.#open = undefined;
+    this.#usesOlderFormat = olderFormatMessages.has(message);
+    this.#current = undefined;
     this.#isSuspect = message.suspect === true && !SYSTEM_ROLES.includes(role);
 
     for (const part of message.parts.filter(({ parent }) => parent === undefined)) {
@@ -176,8 +179,8 @@ class Reader {
     if (role === "tool" && message.text) this.#addResult("", { output: message.text });
 
     // A later message may still supply a missing result, but must not replace an existing one.
-    for (const [id, { calls }] of this.#callers) {
-      if (!calls.some(({ part, hasResult }) => part.id === id && !hasResult)) this.#callers.delete(id);
+    for (const [id, { calls }] of this.#messageByCallId) {
+      if (!calls.some(({ part, hasResult }) => part.id === id && !hasResult)) this.#messageByCallId.delete(id);
     }
   }
 
@@ -190,19 +193,23 @@ class Reader {
     } else if (type === "data" && (role !== "assistant" || part.name === "output")) {
       this.#addParagraph(role, asText(part.data));
     } else if (type === "file") {
-      const file = new File(part, isLast);
-      if (this.#isSuspect) this.#exchange(role).paragraphs.push(file.asText(this.#isOlder, HARMLESS_LENGTH_MAX));
-      else if (role === "user" && this.#suits(file)) this.#exchange(role).files.push(file);
-      else this.#addParagraph(role, file.asText(this.#isOlder));
+      const file = new HistoryFile(part, isLast);
+      if (this.#isSuspect) {
+        this.#messageForContent(role).paragraphs.push(file.asText(this.#usesOlderFormat, SUSPECT_LENGTH_MAX));
+      } else if (role === "user" && this.#isSupported(file)) {
+        this.#messageForContent(role).files.push(file);
+      } else {
+        this.#addParagraph(role, file.asText(this.#usesOlderFormat));
+      }
       this.#isInText = false;
     } else if (type === "reasoning" && role === "assistant") {
-      this.#exchange(role).reasoning.add(part);
+      this.#messageForContent(role).reasoning.add(part);
     } else if (type === "raw" && role === "user" && (protocol === "openai" || protocol === "ag-ui")) {
       // These protocol endpoints store an attachment that has no URL as a raw part.
       this.#addParagraph(role, "[Attachment, not shown]");
     } else if (type === "raw" && role === "assistant" && protocol === "openai") {
       const delta = fieldsAt(part, "event", "delta");
-      if (isReasoning(delta)) this.#reply().reasoning.deltas.push(delta);
+      if (isReasoning(delta)) this.#messageForCall().reasoning.deltas.push(delta);
     }
   }
 
@@ -210,76 +217,76 @@ class Reader {
     if (part.type === "tool_call") {
       this.#addCall(part);
     } else if (part.type === "tool_result") {
-      const reason = !this.#isOlder && this.#reasons.get(part.call);
-      this.#reasons.delete(part.call);
+      const reason = !this.#usesOlderFormat && this.#denialReasons.get(part.call);
+      this.#denialReasons.delete(part.call);
       this.#addResult(part.call, reason && part.denied ? { error: `denied: ${reason}` } : part);
     } else if (part.type === "wait" && Array.isArray(part.questions)) {
       for (const { id, kind, call, task_id } of part.questions.map((question) => fieldsAt(question))) {
-        if (kind === "tool" && !task_id && typeof call === "string") this.#asked.set(id, call);
+        if (kind === "tool" && !task_id && typeof call === "string") this.#clientCalls.set(id, call);
         if (kind === "approval" && !task_id && typeof call === "string") this.#approvals.set(id, call);
       }
     } else if (part.type === "answer") {
-      const call = this.#asked.get(part.question);
-      this.#asked.delete(part.question);
+      const call = this.#clientCalls.get(part.question);
+      this.#clientCalls.delete(part.question);
       if (call !== undefined) this.#addResult(call, { output: part.value, error: part.error });
       const reviewed = this.#approvals.get(part.question);
       this.#approvals.delete(part.question);
-      if (reviewed !== undefined && typeof part.reason === "string") this.#reasons.set(reviewed, part.reason);
+      if (reviewed !== undefined && typeof part.reason === "string") this.#denialReasons.set(reviewed, part.reason);
     }
   }
 
-  #begin(role: string): Exchange {
-    this.#open = new Exchange(role);
+  #startMessage(role: string): NormalizedMessage {
+    this.#current = new NormalizedMessage(role);
     this.#isInText = false;
-    this.exchanges.push(this.#open);
-    return this.#open;
+    this.messages.push(this.#current);
+    return this.#current;
   }
 
   /** Returns the message to add content to. Providers require content to precede the tool calls. */
-  #exchange(role: string): Exchange {
-    return this.#open?.role === role && !this.#open.hasCalls ? this.#open : this.#begin(role);
+  #messageForContent(role: string): NormalizedMessage {
+    return this.#current?.role === role && !this.#current.hasCalls ? this.#current : this.#startMessage(role);
   }
 
   /** Returns the message to add a tool call to. A call that follows a result belongs to a new reply of the model. */
-  #reply(): Exchange {
-    const open = this.#open;
+  #messageForCall(): NormalizedMessage {
+    const open = this.#current;
     return open?.role === "assistant" && !open.calls.some(({ hasResult }) => hasResult)
       ? open
-      : this.#begin("assistant");
+      : this.#startMessage("assistant");
   }
 
   /** Shortens a long text to its start and end, if its message may have caused a turn to fail. */
-  #shown(text: string): string {
+  #truncated(text: string): string {
     const characters = this.#isSuspect ? [...text] : [];
-    if (characters.length <= HARMLESS_LENGTH_MAX) return text;
-    const half = HARMLESS_LENGTH_MAX / 2;
+    if (characters.length <= SUSPECT_LENGTH_MAX) return text;
+    const half = SUSPECT_LENGTH_MAX / 2;
     return `${characters.slice(0, half).join("")} […] ${characters.slice(-half).join("")}`;
   }
 
   #addParagraph(role: string, text: string): void {
-    this.#exchange(role).paragraphs.push(this.#shown(text));
+    this.#messageForContent(role).paragraphs.push(this.#truncated(text));
     this.#isInText = false;
   }
 
   #addText(role: string, text: string): void {
     // Some models write a line break between parallel calls.
-    if (this.#open?.role === role && this.#open.hasCalls && isBlank(text)) return;
-    const { paragraphs } = this.#exchange(role);
-    paragraphs.push(this.#shown(this.#isInText ? `${paragraphs.pop()}${text}` : text));
+    if (this.#current?.role === role && this.#current.hasCalls && isBlank(text)) return;
+    const { paragraphs } = this.#messageForContent(role);
+    paragraphs.push(this.#truncated(this.#isInText ? `${paragraphs.pop()}${text}` : text));
     this.#isInText = true;
   }
 
-  #addCall(part: Part): Exchange {
+  #addCall(part: Part): NormalizedMessage {
     let id = part.id ?? "";
-    const caller = this.#reply();
-    this.#callers.set(id, caller);
+    const caller = this.#messageForCall();
+    this.#messageByCallId.set(id, caller);
 
-    for (let number = this.#ids.size; this.#ids.has(id) || !CALL_ID.test(id); number++) {
+    for (let number = this.#usedCallIds.size; this.#usedCallIds.has(id) || !CALL_ID.test(id); number++) {
       // The new id has nine letters and digits, which is the only format that Mistral accepts.
       id = `call${`${number}`.padStart(5, "0")}`;
     }
 
-    this.#ids.add(id);
+    this.#usedCallIds.add(id);
     caller.calls.push(new ToolCall(part, id));
     return caller;
   }
@@ -287,10 +294,10 @@ class Reader {
   #addResult(id: string, result: Fields): void {
     // A missing call is made up. No API accepts a result without a call, and as a user message the result could be
     // mistaken for an instruction.
-    const caller = this.#callers.get(id) ?? this.#addCall({ type: "tool_call", id });
+    const caller = this.#messageByCallId.get(id) ?? this.#addCall({ type: "tool_call", id });
     const calls = caller.calls.filter(({ part }) => part.id === id);
     const call = calls.find(({ hasResult }) => !hasResult) ?? calls.at(-1);
-    call?.end(result, this.#isOlder);
-    if (call) call.result = this.#shown(call.result);
+    call?.end(result, this.#usesOlderFormat);
+    if (call) call.result = this.#truncated(call.result);
   }
 }

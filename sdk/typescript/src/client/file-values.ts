@@ -23,9 +23,9 @@ export const UNKNOWN_TYPE = "application/octet-stream";
 const UUID = "[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}";
 const REFERENCE = new RegExp(`^muster:file:(${UUID})$`);
 const ID = new RegExp(`^${UUID}$`);
-const SIGNED = `https?://[^\\s"?]{1,512}?/api/v1/files/(${UUID})/content\\?expires=[\\w.:%-]+&signature=[\\w%=-]+`;
-const WHOLE_SIGNED = new RegExp(`^${SIGNED}$`);
-const EACH_SIGNED = new RegExp(SIGNED, "g");
+const SIGNED_URL = `https?://[^\\s"?]{1,512}?/api/v1/files/(${UUID})/content\\?expires=[\\w.:%-]+&signature=[\\w%=-]+`;
+const EXACT_SIGNED_URL = new RegExp(`^${SIGNED_URL}$`);
+const ANY_SIGNED_URL = new RegExp(SIGNED_URL, "g");
 
 export const referenceTo = (id: string): string => `muster:file:${id}`;
 
@@ -41,13 +41,13 @@ export function urlOf(file: FileLike): string {
 /** Returns the file's id, or `undefined` if the file is not stored in Muster. */
 export function idOf(file: FileLike): string | undefined {
   const url = urlOf(file);
-  const named = typeof file === "string" ? file : file.file_id;
-  return referencedId(url) ?? ID.exec(named ?? "")?.[0] ?? WHOLE_SIGNED.exec(url)?.[1];
+  const candidateId = typeof file === "string" ? file : file.file_id;
+  return referencedId(url) ?? ID.exec(candidateId ?? "")?.[0] ?? EXACT_SIGNED_URL.exec(url)?.[1];
 }
 
 /** Replaces signed file URLs, which differ in each replay, with stable references. */
 export const withoutSignatures = (text: string): string =>
-  text.includes("?expires=") ? text.replace(EACH_SIGNED, referenceTo("$1")) : text;
+  text.includes("?expires=") ? text.replace(ANY_SIGNED_URL, referenceTo("$1")) : text;
 
 /** Converts a file to a part. The file's `id` is removed, because parts with the same `id` are merged. */
 export function partOf(file: Attachment): Fields {
@@ -57,29 +57,30 @@ export function partOf(file: Attachment): Fields {
 }
 
 export function messageWith(message: unknown, files: readonly Attachment[]): Fields {
-  const given = isFields(message) ? message : { parts: message ? [{ type: "text", text: message }] : [] };
-  if (!Array.isArray(given.parts)) {
+  const textParts = message ? [{ type: "text", text: message }] : [];
+  const fields = isFields(message) ? message : { parts: textParts };
+  if (!Array.isArray(fields.parts)) {
     throw new InvalidRequest("to attach files, the message must be a string or have a `parts` list", "invalid_payload");
   }
-  return { ...given, parts: [...(given.parts as unknown[]), ...files.map(partOf)] };
+  return { ...fields, parts: [...(fields.parts as unknown[]), ...files.map(partOf)] };
 }
 
 /**
  * Returns the value by which a replay matches a child task. It includes the files, so that children with the same text
  * and different files are not confused.
  */
-export const identityOf = (input: unknown, files: readonly Attachment[] | null | undefined): unknown =>
+export const inputIdentity = (input: unknown, files: readonly Attachment[] | null | undefined): unknown =>
   files?.length ? [input, files.map(urlOf)] : input;
 
 export function inputWith(input: unknown, files: readonly Attachment[]): Fields {
-  const given = input ?? {};
-  if (!isFields(given) || given.files !== undefined) {
+  const fields = input ?? {};
+  if (!isFields(fields) || fields.files !== undefined) {
     throw new InvalidRequest(
       'cannot attach files to this input. Pass a string, or an object that does not already have a "files" key',
       "invalid_payload",
     );
   }
-  return { ...given, files };
+  return { ...fields, files };
 }
 
 /**

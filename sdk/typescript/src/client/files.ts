@@ -35,7 +35,7 @@ const IMAGE_SIDE_PIXELS_MAX = 8000;
 const EARLIER_TEXT_BYTES_MAX = 256 * 1024;
 const URL_CHARS_MAX = 2048;
 
-export class File {
+export class HistoryFile {
   readonly name: string;
   /** The media type in lower case, without parameters. */
   readonly mediaType: string;
@@ -61,15 +61,16 @@ export class File {
     const [prefix, header] = /^data:([^,]*),?/i.exec(url)?.map((text) => text.toLowerCase()) ?? [];
     if (prefix === undefined || header === undefined) {
       this.link = url;
-      this.mediaType = essence(declared) === "image/*" && OTHER_IMAGE_URL.test(url) ? UNKNOWN : essence(declared);
+      this.mediaType =
+        baseMediaType(declared) === "image/*" && OTHER_IMAGE_URL.test(url) ? UNKNOWN : baseMediaType(declared);
       return;
     }
 
     const body = percentDecoded(url.slice(prefix.length));
     this.#content = header.endsWith("base64") ? fromBase64(body) : body;
     this.#declaredTypes = `${declared};${header}`;
-    const isVague = essence(declared) === UNKNOWN || declared.includes("*");
-    this.mediaType = typeOf(this.#content, essence(isVague ? header : declared));
+    const isVague = baseMediaType(declared) === UNKNOWN || declared.includes("*");
+    this.mediaType = typeOf(this.#content, baseMediaType(isVague ? header : declared));
   }
 
   get base64(): string {
@@ -105,11 +106,11 @@ export class File {
     return this.isImage && (this.#content.length > IMAGE_BYTES_MAX || hasLongSide);
   }
 
-  suitsOpenai(): boolean {
+  isSupportedByOpenai(): boolean {
     return this.#isImageOrPdf && this.#isReachable && (this.isImage || !this.link);
   }
 
-  suitsAnthropic(): boolean {
+  isSupportedByAnthropic(): boolean {
     return this.#isImageOrPdf && this.#isInlineOrHttps && !this.#isLargeImage;
   }
 
@@ -117,8 +118,8 @@ export class File {
    * The AI SDK's provider is unknown. A file that only some providers accept is sent only in the last message, so it
    * can fail its own turn but no later one.
    */
-  suitsAiSdk(): boolean {
-    if (!this.#isInLastMessage) return this.suitsAnthropic();
+  isSupportedByAiSdk(): boolean {
+    if (!this.#isInLastMessage) return this.isSupportedByAnthropic();
     const isRecording = /^(audio|video)\//.test(this.mediaType);
     return (this.#isImageOrPdf && this.#isReachable) || (isRecording && this.#isInlineOrHttps);
   }
@@ -127,17 +128,17 @@ export class File {
    * Returns the content of a text file, and a placeholder for any other file. `usesOlderFormat` decodes as older
    * libraries did.
    */
-  asText(isOlder: boolean, bytesMax = Infinity): string {
-    const shown = this.#isInLastMessage ? this.#content : this.#content.slice(0, EARLIER_TEXT_BYTES_MAX);
-    if (this.#isImageOrPdf || shown.length > bytesMax) return this.note;
-    const text = this.#decode(shown, isOlder);
-    if (!text || CONTROL_CHARACTER.test(text)) return this.note;
-    if (shown.length === this.#content.length) return `[${this.#label}]\n${text}\n[End of file]`;
-    return `[${this.#label}${this.#place}]\n${text}\n[The rest of the file is not shown]`;
+  asText(usesOlderFormat: boolean, bytesMax = Infinity): string {
+    const included = this.#isInLastMessage ? this.#content : this.#content.slice(0, EARLIER_TEXT_BYTES_MAX);
+    if (this.#isImageOrPdf || included.length > bytesMax) return this.placeholder;
+    const text = this.#decode(included, usesOlderFormat);
+    if (!text || CONTROL_CHARACTER.test(text)) return this.placeholder;
+    if (included.length === this.#content.length) return `[${this.#label}]\n${text}\n[End of file]`;
+    return `[${this.#label}${this.#location}]\n${text}\n[The rest of the file is not shown]`;
   }
 
-  get note(): string {
-    return `[${this.#label}${this.#place}, not shown]`;
+  get placeholder(): string {
+    return `[${this.#label}${this.#location}, not shown]`;
   }
 
   get #label(): string {
@@ -145,16 +146,16 @@ export class File {
   }
 
   /** The file's location for the placeholder, with which a tool can read the file. */
-  get #place(): string {
+  get #location(): string {
     const address = this.reference || this.link;
     return address && [...address].length <= URL_CHARS_MAX ? ` at ${address}` : "";
   }
 
-  #decode(shown: string, isOlder: boolean): string {
-    if (!isOlder) return decodeText(bytesOf(this.#content), this.#declaredTypes, shown.length);
-    if (shown.startsWith("\xff\xfe")) return new TextDecoder("utf-16le").decode(bytesOf(shown));
-    if (shown.startsWith("\xfe\xff")) return new TextDecoder("utf-16be").decode(bytesOf(shown));
-    return this.#declaredTypes.includes("iso-8859-1") ? shown : new TextDecoder().decode(bytesOf(shown));
+  #decode(included: string, usesOlderFormat: boolean): string {
+    if (!usesOlderFormat) return decodeText(bytesOf(this.#content), this.#declaredTypes, included.length);
+    if (included.startsWith("\xff\xfe")) return new TextDecoder("utf-16le").decode(bytesOf(included));
+    if (included.startsWith("\xfe\xff")) return new TextDecoder("utf-16be").decode(bytesOf(included));
+    return this.#declaredTypes.includes("iso-8859-1") ? included : new TextDecoder().decode(bytesOf(included));
   }
 }
 
@@ -171,41 +172,43 @@ export function inlineBytes(url: string): Uint8Array<ArrayBuffer> {
 }
 
 /** Replaces the files in a tool's output with text. A model cannot read base64, and every character costs tokens. */
-export function withoutFiles(output: unknown, isOlder: boolean): unknown {
-  if (Array.isArray(output)) return output.map((item) => withoutFiles(item, isOlder));
+export function withoutFiles(output: unknown, usesOlderFormat: boolean): unknown {
+  if (Array.isArray(output)) return output.map((item) => withoutFiles(item, usesOlderFormat));
   if (typeof output === "string") {
     const [prefix, mediaType] = /^data:(.*?);base64,/s.exec(output) ?? [];
-    return (prefix && encodedAsText(output.slice(prefix.length), mediaType, isOlder)) ?? output;
+    return (prefix && encodedAsText(output.slice(prefix.length), mediaType, usesOlderFormat)) ?? output;
   }
   if (!isFields(output)) return output;
 
   const declared = TYPE_FIELDS.map((name) => output[name]).find((value) => typeof value === "string");
   const cleaned = Object.entries(output).map(([name, value]) => {
-    const text = CONTENT_FIELDS.includes(name) ? encodedAsText(value, declared, isOlder) : undefined;
-    return [name, text ?? withoutFiles(value, isOlder)];
+    const text = CONTENT_FIELDS.includes(name) ? encodedAsText(value, declared, usesOlderFormat) : undefined;
+    return [name, text ?? withoutFiles(value, usesOlderFormat)];
   });
   return Object.fromEntries(cleaned);
 }
 
-function encodedAsText(encoded: unknown, mediaType: string | undefined, isOlder: boolean): string | undefined {
+function encodedAsText(encoded: unknown, mediaType: string | undefined, usesOlderFormat: boolean): string | undefined {
   const isBase64 = typeof encoded === "string" && encoded.length >= BASE64_CHARS_MIN && !/[^\w+/=\r\n-]/.test(encoded);
   if (!isBase64 || mediaType === undefined) return undefined;
-  return new File({ type: "file", url: `data:;base64,${encoded}`, media_type: mediaType }).asText(isOlder);
+  return new HistoryFile({ type: "file", url: `data:;base64,${encoded}`, media_type: mediaType }).asText(
+    usesOlderFormat,
+  );
 }
 
-function essence(mediaType: string): string {
+function baseMediaType(mediaType: string): string {
   const bare = mediaType.replace(/;.*/s, "").trim();
   return bare === "image/jpg" ? "image/jpeg" : bare || UNKNOWN;
 }
 
 function typeOf(content: string, declared: string): string {
-  const [known] = [...SIGNATURES].find(([, signature]) => signature.test(content)) ?? [];
+  const [detected] = [...SIGNATURES].find(([, signature]) => signature.test(content)) ?? [];
   const isMisnamed = SIGNATURES.has(declared) && OTHER_SIGNATURE.test(content);
-  return known ?? (isMisnamed || declared === "image/*" ? UNKNOWN : declared);
+  return detected ?? (isMisnamed || declared === "image/*" ? UNKNOWN : declared);
 }
 
 const bytesOf = (content: string): Uint8Array<ArrayBuffer> =>
-  new Uint8Array(content.length).map((_, place) => content.charCodeAt(place));
+  new Uint8Array(content.length).map((_, index) => content.charCodeAt(index));
 
 /**
  * Decodes percent escapes into one character per byte. `decodeURIComponent` would throw for bytes that are not UTF-8.

@@ -3,7 +3,7 @@
 import type { IncomingMessage } from "node:http";
 import { json as readJson } from "node:stream/consumers";
 
-export async function describeRefusal(response: IncomingMessage): Promise<string> {
+export async function describeRejection(response: IncomingMessage): Promise<string> {
   const body = (await readJson(response).catch(() => null)) as {
     message?: string;
     errors?: { message?: string }[];

@@ -1,7 +1,7 @@
 // Converts a conversation's turns into messages, and those into the message lists of model providers.
 
-import { type Exchange, exchangesOf, type HistoryMessage, olderMessages } from "./exchanges.js";
-import type { File } from "./files.js";
+import { type NormalizedMessage, normalizeMessages, type HistoryMessage, olderFormatMessages } from "./exchanges.js";
+import type { HistoryFile } from "./files.js";
 import { fieldsAt, isReasoning, openaiSignature, providerOptions } from "./reasoning.js";
 import { asText, type Fields, type Json, type Part, textOf, type Turn } from "./values.js";
 
@@ -11,7 +11,7 @@ export type { HistoryMessage };
 export class History extends Array<HistoryMessage> {
   /** Returns the history as `messages` for OpenAI's Chat Completions API. */
   openai(): Json[] {
-    return exchangesOf(this, (file) => file.suitsOpenai()).flatMap(openai);
+    return normalizeMessages(this, (file) => file.isSupportedByOpenai()).flatMap(openai);
   }
 
   /**
@@ -19,21 +19,23 @@ export class History extends Array<HistoryMessage> {
    * not accept the `system` role in `messages`.
    */
   anthropic(): Json[] {
-    const exchanges = exchangesOf(this, (file) => file.suitsAnthropic());
-    const last = exchanges.at(-1);
+    const normalizedMessages = normalizeMessages(this, (file) => file.isSupportedByAnthropic());
+    const last = normalizedMessages.at(-1);
     // The model would continue this text, and the API rejects trailing whitespace in it.
     if (last?.role === "assistant" && !last.hasCalls) last.trimEnd();
-    return exchanges.filter(({ role }) => role === "user" || role === "assistant").flatMap(anthropic);
+    return normalizedMessages.filter(({ role }) => role === "user" || role === "assistant").flatMap(anthropic);
   }
 
   /** Returns the history as model messages for the AI SDK. */
   aiSdk(): Json[] {
-    const withNames = !this.some((message) => olderMessages.has(message));
-    return exchangesOf(this, (file) => file.suitsAiSdk()).flatMap((exchange) => aiSdk(exchange, withNames));
+    const withNames = !this.some((message) => olderFormatMessages.has(message));
+    return normalizeMessages(this, (file) => file.isSupportedByAiSdk()).flatMap((normalized) =>
+      aiSdk(normalized, withNames),
+    );
   }
 }
 
-export function historyOf(turns: Turn[], hasOlderLists = false): History {
+export function historyOf(turns: Turn[], usesOlderFormat = false): History {
   const history = new History();
   const suspects = suspectsAmong(turns);
   for (const turn of turns) {
@@ -48,7 +50,7 @@ export function historyOf(turns: Turn[], hasOlderLists = false): History {
     }
   }
 
-  if (hasOlderLists) for (const message of history) olderMessages.add(message);
+  if (usesOlderFormat) for (const message of history) olderFormatMessages.add(message);
   return history;
 }
 
@@ -75,39 +77,39 @@ function partsInContext(message: { role: string; parts: Part[] }): Part[] {
   return [{ type: "raw", protocol: "openai", event: { delta } }, ...message.parts];
 }
 
-function message({ role, text }: Exchange, before: Fields[], after: Fields[]): Fields {
+function message({ role, text }: NormalizedMessage, before: Fields[], after: Fields[]): Fields {
   if (before.length + after.length === 0) return { role, content: text };
   return { role, content: [...before, ...(text ? [{ type: "text", text }] : []), ...after] };
 }
 
 const resultMessage = (role: string, content: Fields[]): Fields[] => (content.length > 0 ? [{ role, content }] : []);
 
-function openai(exchange: Exchange): Fields[] {
-  const calls = exchange.calls.map(({ id, name, input, part }) => ({
+function openai(normalized: NormalizedMessage): Fields[] {
+  const calls = normalized.calls.map(({ id, name, input, part }) => ({
     id,
     type: "function",
     function: { name, arguments: asText(input) },
     ...openaiSignature(part),
   }));
 
-  const results = exchange.calls.map(({ id, result }) => ({ role: "tool", tool_call_id: id, content: result }));
-  const said = {
-    ...message(exchange, [], exchange.files.map(openaiFile)),
-    ...(exchange.hasCalls && { tool_calls: calls }),
-    ...exchange.reasoning.openai(exchange.hasCalls),
+  const results = normalized.calls.map(({ id, result }) => ({ role: "tool", tool_call_id: id, content: result }));
+  const mainMessage = {
+    ...message(normalized, [], normalized.files.map(openaiFile)),
+    ...(normalized.hasCalls && { tool_calls: calls }),
+    ...normalized.reasoning.openai(normalized.hasCalls),
   };
 
-  return [said, ...results];
+  return [mainMessage, ...results];
 }
 
-function openaiFile({ isImage, url, name }: File): Fields {
+function openaiFile({ isImage, url, name }: HistoryFile): Fields {
   if (isImage) return { type: "image_url", image_url: { url } };
   return { type: "file", file: { filename: name || "file", file_data: url } };
 }
 
-function anthropic(exchange: Exchange): Fields[] {
-  const calls = exchange.calls.map(({ id, name, input }) => ({ type: "tool_use", id, name, input }));
-  const results = exchange.calls.map(({ id, result, isError }) => ({
+function anthropic(normalized: NormalizedMessage): Fields[] {
+  const calls = normalized.calls.map(({ id, name, input }) => ({ type: "tool_use", id, name, input }));
+  const results = normalized.calls.map(({ id, result, isError }) => ({
     type: "tool_result",
     tool_use_id: id,
     content: result,
@@ -115,25 +117,25 @@ function anthropic(exchange: Exchange): Fields[] {
   }));
 
   return [
-    message(exchange, exchange.reasoning.anthropic(), [...exchange.files.map(anthropicFile), ...calls]),
+    message(normalized, normalized.reasoning.anthropic(), [...normalized.files.map(anthropicFile), ...calls]),
     ...resultMessage("user", results),
   ];
 }
 
-function anthropicFile({ isImage, link, mediaType, base64 }: File): Fields {
+function anthropicFile({ isImage, link, mediaType, base64 }: HistoryFile): Fields {
   const source = link ? { type: "url", url: link } : { type: "base64", media_type: mediaType, data: base64 };
   return { type: isImage ? "image" : "document", source };
 }
 
-function aiSdk(exchange: Exchange, withNames: boolean): Fields[] {
-  const files = exchange.files.map(({ url, mediaType, name }) => ({
+function aiSdk(normalized: NormalizedMessage, withNames: boolean): Fields[] {
+  const files = normalized.files.map(({ url, mediaType, name }) => ({
     type: "file",
     data: url,
     mediaType,
     ...(withNames && name && { filename: name }),
   }));
 
-  const calls = exchange.calls.map(({ id, name, input, part }) => ({
+  const calls = normalized.calls.map(({ id, name, input, part }) => ({
     type: "tool-call",
     toolCallId: id,
     toolName: name,
@@ -141,13 +143,16 @@ function aiSdk(exchange: Exchange, withNames: boolean): Fields[] {
     ...providerOptions(part),
   }));
 
-  const results = exchange.calls.map(({ id, name, result, isError }) => ({
+  const results = normalized.calls.map(({ id, name, result, isError }) => ({
     type: "tool-result",
     toolCallId: id,
     toolName: name,
     output: { type: isError ? "error-text" : "text", value: result },
   }));
 
-  const said = message(exchange, exchange.reasoning.parts, [...files, ...calls]);
-  return [exchange.role === "developer" ? { ...said, role: "system" } : said, ...resultMessage("tool", results)];
+  const mainMessage = message(normalized, normalized.reasoning.parts, [...files, ...calls]);
+  return [
+    normalized.role === "developer" ? { ...mainMessage, role: "system" } : mainMessage,
+    ...resultMessage("tool", results),
+  ];
 }

@@ -37,7 +37,7 @@ import {
   type TaskListOptions,
 } from "./selection.js";
 import { taskRequest } from "./submission.js";
-import { addressed, agentId, type AgentTarget, type Deal, type Target, withProviderId } from "./targets.js";
+import { resolveTarget, agentId, type AgentTarget, type Deal, type Target, withProviderId } from "./targets.js";
 import { TaskHandle } from "./task-handle.js";
 import type { TaskType } from "./task-type.js";
 import { type FileData, type FileUrlOptions, Transfers, type UploadOptions } from "./transfers.js";
@@ -115,7 +115,7 @@ export class Client {
     input?: unknown,
     { conversation, user, ...given }: SubmitOptions = {},
   ): Promise<TaskHandle> {
-    const { target, type, options } = addressed(callee, given);
+    const { target, type, options } = resolveTarget(callee, given);
     if (conversation !== undefined) {
       return this.conversation(conversation, { user }).addTurn(input, type ?? target, options);
     }

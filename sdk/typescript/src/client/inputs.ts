@@ -2,7 +2,7 @@
 // use the same rules.
 
 import { InvalidRequest } from "./errors.js";
-import type { Checked } from "./schema.js";
+import type { ValidationResult } from "./schema.js";
 import { type Fields, isFields } from "./values.js";
 
 const hasOnly = (input: Fields, names: string[]): boolean => Object.keys(input).every((name) => names.includes(name));
@@ -32,7 +32,7 @@ export const asMessage = (input: unknown): Fields => ({
 
 /** Returns the input as the worker will see it, without undefined fields. */
 const asSent = (input: unknown): unknown =>
-  isFields(input) ? Object.fromEntries(Object.entries(input).filter(([, it]) => it !== undefined)) : input;
+  isFields(input) ? Object.fromEntries(Object.entries(input).filter(([, value]) => value !== undefined)) : input;
 
 /**
  * Returns the input unchanged, or wrapped in a message if the worker would misread it or `options` would be mixed into
@@ -66,20 +66,23 @@ export function asScheduledInput(input: unknown, isTyped: boolean, hasOptions: b
  * Finds and validates the typed input. A conversation turn has it in its first `data` part, or as text that a person
  * has typed.
  */
-export async function findInput(given: unknown, read: (value: unknown) => Promise<Checked>): Promise<Checked> {
-  const parts = isMessage(given) ? given.message.parts : undefined;
+export async function findInput(
+  taskInput: unknown,
+  validate: (value: unknown) => Promise<ValidationResult>,
+): Promise<ValidationResult> {
+  const parts = isMessage(taskInput) ? taskInput.message.parts : undefined;
   const part = parts?.filter(isFields).find(({ type }) => type === "data");
-  if (part) return read(part.data ?? null);
-  if (!isMessage(given) && !isText(given)) return read(given);
+  if (part) return validate(part.data ?? null);
+  if (!isMessage(taskInput) && !isText(taskInput)) return validate(taskInput);
 
-  const text = typeof given.text === "string" ? given.text : "";
-  const asField = parts ? { text } : given;
-  const typed = jsonIn(text);
+  const text = typeof taskInput.text === "string" ? taskInput.text : "";
+  const asField = parts ? { text } : taskInput;
+  const parsedJson = jsonIn(text);
 
-  const first = await read(typed ?? asField);
-  if (!first.misfit) return first;
-  if (typed && first.misfit.field === "text" && !("text" in typed)) return read(asField);
+  const first = await validate(parsedJson ?? asField);
+  if (!first.issue) return first;
+  if (parsedJson && first.issue.field === "text" && !("text" in parsedJson)) return validate(asField);
 
-  const bare = await read(text);
-  return bare.misfit ? first : bare;
+  const asPlainText = await validate(text);
+  return asPlainText.issue ? first : asPlainText;
 }

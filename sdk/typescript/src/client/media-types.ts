@@ -3,7 +3,7 @@
 
 import { UNKNOWN_TYPE } from "./file-values.js";
 
-const BY_ENDING = new Map([
+const BY_EXTENSION = new Map([
   ["csv", "text/csv"],
   ["doc", "application/msword"],
   ["docx", "application/vnd.openxmlformats-officedocument.wordprocessingml.document"],
@@ -41,4 +41,4 @@ const BY_ENDING = new Map([
 ]);
 
 export const mediaTypeOf = (name: string): string =>
-  BY_ENDING.get(/\.(\w+)$/.exec(name)?.[1]?.toLowerCase() ?? "") ?? UNKNOWN_TYPE;
+  BY_EXTENSION.get(/\.(\w+)$/.exec(name)?.[1]?.toLowerCase() ?? "") ?? UNKNOWN_TYPE;

@@ -8,10 +8,10 @@ export async function sendMessage(
   api: Api,
   agent: AgentTarget,
   type: string,
-  given: unknown,
+  content: unknown,
   key: string,
 ): Promise<string> {
-  const payload = typeof given === "string" ? { text: given } : (given ?? {});
+  const payload = typeof content === "string" ? { text: content } : (content ?? {});
   const message = { to_agent_id: await agentId(api, agent), type, payload, dedup_key: key };
   return (await api.request<{ id: string }>("POST", "/api/v1/messages", message)).id;
 }

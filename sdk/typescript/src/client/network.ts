@@ -7,7 +7,7 @@ import { isIP } from "node:net";
 import { type Duplex, Readable } from "node:stream";
 import tls from "node:tls";
 import { findProxy, hostOf, isTls, namesAnyProxy, portOf, type Proxy } from "./proxy.js";
-import type { Route, Sending, SocketOpener } from "./route.js";
+import type { HttpRoute, HttpRequest, SocketOpener } from "./route.js";
 
 export { disk } from "./disk.js";
 
@@ -15,7 +15,7 @@ const TUNNEL_WITHIN_MS = 5_000;
 const UPLOAD_SILENCE_MAX_MS = 40_000;
 const SLICE_BYTES = 256 * 1024;
 /** An idle connection is dropped after this timeout, before a server would close it. */
-const REUSING = { keepAlive: true, timeout: 4_000 };
+const KEEP_ALIVE = { keepAlive: true, timeout: 4_000 };
 
 const moduleFor = (url: URL): typeof http | typeof https => (isTls(url) ? https : http);
 /** TLS does not allow an IP address as the server name. */
@@ -32,7 +32,7 @@ const proxyFor = (url: string): Proxy | undefined => findProxy(new URL(url), var
  */
 function toProxy(
   { origin, headers }: Proxy,
-  options: http.RequestOptions & Pick<Sending, "headers">,
+  options: http.RequestOptions & Pick<HttpRequest, "headers">,
 ): http.ClientRequest {
   const url = new URL(origin);
   const servername = serverNameOf(url);
@@ -58,7 +58,7 @@ function tunnel(proxy: Proxy, target: URL): Promise<Duplex> {
   }).finally(() => clearTimeout(timer));
 }
 
-function tunnelling(proxy: Proxy, target: URL, options: http.AgentOptions = {}): http.Agent {
+function tunnelAgent(proxy: Proxy, target: URL, options: http.AgentOptions = {}): http.Agent {
   const createConnection = (_: unknown, done: (error: unknown, socket?: Duplex) => void): void =>
     void tunnel(proxy, target).then((socket) => done(null, socket), done);
   return Object.assign(new (moduleFor(target).Agent)(options), { createConnection });
@@ -67,7 +67,7 @@ function tunnelling(proxy: Proxy, target: URL, options: http.AgentOptions = {}):
 /** Returns the options that make `ws` use the same proxy as HTTP requests. */
 export function socketOptions(url: string): { agent?: http.Agent } {
   const proxy = proxyFor(url);
-  return proxy ? { agent: tunnelling(proxy, new URL(url)) } : {};
+  return proxy ? { agent: tunnelAgent(proxy, new URL(url)) } : {};
 }
 
 /** Imports `ws` lazily, because most clients never open a socket. */
@@ -93,7 +93,7 @@ async function* slicesOf(blob: Blob): AsyncGenerator<Uint8Array> {
   }
 }
 
-function responseTo(request: http.ClientRequest, body: Sending["body"]): Promise<Response> {
+function responseTo(request: http.ClientRequest, body: HttpRequest["body"]): Promise<Response> {
   return new Promise<http.IncomingMessage>((resolve, reject) => {
     request.on("response", resolve).on("error", reject);
     if (body instanceof Blob) sendBlob(request, body);
@@ -104,21 +104,21 @@ function responseTo(request: http.ClientRequest, body: Sending["body"]): Promise
   });
 }
 
-export const routeTo = (address: string): Route | undefined =>
-  namesAnyProxy(variables()) ? ownRouteTo(address) : undefined;
+export const routeTo = (address: string): HttpRoute | undefined =>
+  namesAnyProxy(variables()) ? nodeHttpRoute(address) : undefined;
 
 /** Uploads avoid Node's `fetch`, because it keeps a copy of the whole body in case of a redirect. */
-export const uploadRouteTo = (address: string): Route | undefined =>
-  process.versions.deno ? undefined : ownRouteTo(address);
+export const uploadRouteTo = (address: string): HttpRoute | undefined =>
+  process.versions.deno ? undefined : nodeHttpRoute(address);
 
-function ownRouteTo(address: string): Route {
+function nodeHttpRoute(address: string): HttpRoute {
   const target = new URL(address);
   const proxy = proxyFor(address);
 
   // Many proxies allow tunnels only to port 443, so a plain HTTP request is sent to the proxy directly.
   if (proxy && !isTls(target)) {
-    const agent = new (moduleFor(new URL(proxy.origin)).Agent)(REUSING);
-    const fetch: Route["fetch"] = (url, { body, headers, ...options }) =>
+    const agent = new (moduleFor(new URL(proxy.origin)).Agent)(KEEP_ALIVE);
+    const fetch: HttpRoute["fetch"] = (url, { body, headers, ...options }) =>
       responseTo(
         toProxy(proxy, { ...options, agent, path: new URL(url).href, headers: { ...headers, host: target.host } }),
         body,
@@ -126,7 +126,7 @@ function ownRouteTo(address: string): Route {
     return { proxy: new URL(proxy.origin).host, fetch };
   }
 
-  const agent = proxy ? tunnelling(proxy, target, REUSING) : new (moduleFor(target).Agent)(REUSING);
+  const agent = proxy ? tunnelAgent(proxy, target, KEEP_ALIVE) : new (moduleFor(target).Agent)(KEEP_ALIVE);
   return {
     proxy: proxy && new URL(proxy.origin).host,
     fetch: (url, { body, ...options }) => responseTo(moduleFor(target).request(url, { ...options, agent }), body),

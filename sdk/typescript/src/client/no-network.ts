@@ -1,10 +1,10 @@
 // The import `#network` resolves to this file in browsers and edge runtimes, whose own `fetch` handles proxies.
 
-import type { Disk, Route, Socket, SocketOpener } from "./route.js";
+import type { Disk, HttpRoute, Socket, SocketOpener } from "./route.js";
 
 declare const WebSocket: new (url: string) => Socket;
 
-export const routeTo = (_url: string): Route | undefined => undefined;
+export const routeTo = (_url: string): HttpRoute | undefined => undefined;
 export const uploadRouteTo = routeTo;
 export const disk: Disk | undefined = undefined;
 

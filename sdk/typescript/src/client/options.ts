@@ -171,14 +171,14 @@ const COMMON: Record<keyof CommonOptions, true> = {
   if_spent: true,
   user_budget_max: true,
 };
-const OF_TASK: Record<keyof TaskOptions, true> = {
+const TASK_OPTION_NAMES: Record<keyof TaskOptions, true> = {
   ...COMMON,
   files: true,
   agreement_id: true,
   up_to: true,
   parent_task_id: true,
 };
-const OF_TURN: Record<keyof TurnOptions, true> = {
+const TURN_OPTION_NAMES: Record<keyof TurnOptions, true> = {
   ...COMMON,
   context: true,
   files: true,
@@ -186,8 +186,8 @@ const OF_TURN: Record<keyof TurnOptions, true> = {
   previous_task_id: true,
 };
 
-export const TASK_OPTIONS = [...Object.keys(OF_TASK), "stream"];
-export const TURN_OPTIONS = Object.keys(OF_TURN);
+export const TASK_OPTIONS = [...Object.keys(TASK_OPTION_NAMES), "stream"];
+export const TURN_OPTIONS = Object.keys(TURN_OPTION_NAMES);
 /** The library's own options. They are suggested too when an option is misspelt. */
 export const OWN_OPTIONS = ["answers", "conversation", "id", "limit", "target", "user"];
 
@@ -195,13 +195,13 @@ const warned = new Set<string>();
 
 /** Returns the Levenshtein distance. */
 function distance(from: string, to: string): number {
-  let row = Array.from({ length: to.length + 1 }, (_, at) => at);
-  for (const [line, letter] of [...from].entries()) {
+  let row = Array.from({ length: to.length + 1 }, (_, column) => column);
+  for (const [rowIndex, letter] of [...from].entries()) {
     const above = row;
-    row = [line + 1];
-    for (const [at, other] of [...to].entries()) {
-      const replacing = Number(above[at]) + (letter === other ? 0 : 1);
-      row.push(Math.min(replacing, Number(above[at + 1]) + 1, Number(row[at]) + 1));
+    row = [rowIndex + 1];
+    for (const [column, other] of [...to].entries()) {
+      const replacing = Number(above[column]) + (letter === other ? 0 : 1);
+      row.push(Math.min(replacing, Number(above[column + 1]) + 1, Number(row[column]) + 1));
     }
   }
 

@@ -4,7 +4,7 @@ import { socketOpener } from "#network";
 import { type Api, backOff } from "./api.js";
 import { Unavailable } from "./errors.js";
 import { type AgentChange, type Presences, Roster } from "./roster.js";
-import { socketRefusal } from "./socket-refusals.js";
+import { socketError } from "./socket-refusals.js";
 import type { Fields } from "./values.js";
 
 const TOPIC = "agents:discovery";
@@ -100,7 +100,7 @@ export async function* watchAgents(api: Api, options: WatchOptions): AsyncGenera
       } else if (event === "presence_diff") {
         yield* roster.apply(payload);
       } else if (event === "phx_reply" && payload.status !== "ok") {
-        error = socketRefusal(payload.response as { reason: string });
+        error = socketError(payload.response as { reason: string });
         break;
       } else if (event === "phx_error" || event === "phx_close") {
         break;

@@ -47,8 +47,8 @@ export function findProxy(target: URL, env: Variables): Proxy | undefined {
 
 /** Whether an entry of NO_PROXY matches this host and port. */
 function covers(entry: string, host: string, port: string): boolean {
-  const place = entry.replaceAll(/^\w+:\/\/|\/$/g, "");
-  const [, name = place, onlyPort = port] = /^(\[.*\]|[^:]*):(\d+)$/.exec(place) ?? [];
+  const authority = entry.replaceAll(/^\w+:\/\/|\/$/g, "");
+  const [, name = authority, onlyPort = port] = /^(\[.*\]|[^:]*):(\d+)$/.exec(authority) ?? [];
   if (onlyPort !== port) return false;
 
   const [address = "", prefix] = withoutBrackets(name).split("/");

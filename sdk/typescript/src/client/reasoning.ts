@@ -75,13 +75,13 @@ export const isReasoning = (delta: Fields): boolean =>
  * it without the items that surrounded it.
  */
 export function providerOptions(part: Part): { providerOptions: Fields } | undefined {
-  const given = {
+  const metadata = {
     anthropic: fieldsAt(part, "extra", "anthropic"),
     ...fieldsAt(part, "extra", "ai-sdk", "providerMetadata"),
   };
-  const options = Object.entries(given).flatMap(([provider, fields]) => {
-    const kept = Object.entries(fieldsAt(fields)).filter(([name]) => name !== "itemId");
-    return kept.length > 0 ? [[provider, Object.fromEntries(kept)] as const] : [];
+  const options = Object.entries(metadata).flatMap(([provider, fields]) => {
+    const entries = Object.entries(fieldsAt(fields)).filter(([name]) => name !== "itemId");
+    return entries.length > 0 ? [[provider, Object.fromEntries(entries)] as const] : [];
   });
   return options.length > 0 ? { providerOptions: Object.fromEntries(options) } : undefined;
 }

@@ -1,17 +1,17 @@
 // Interfaces for the features that differ between runtimes: a custom HTTP transport (for example through a proxy),
 // WebSockets and a file system.
 
-export interface Sending {
+export interface HttpRequest {
   method?: string;
   headers: Record<string, string>;
   body?: string | Blob | null;
   signal: AbortSignal;
 }
 
-export interface Route {
+export interface HttpRoute {
   /** The proxy's host and port, or `undefined` if Muster's host is exempt from the proxy. */
   proxy: string | undefined;
-  fetch(url: string, sending: Sending): Promise<Response>;
+  fetch(url: string, sending: HttpRequest): Promise<Response>;
 }
 
 /** What the WebSockets of browsers and of `ws` have in common. */

@@ -5,7 +5,7 @@ import { NotFound } from "./errors.js";
 import { asScheduledInput } from "./inputs.js";
 import { type TaskOptions, TASK_OPTIONS, warnOfUnknown } from "./options.js";
 import { taskRequest } from "./submission.js";
-import { resolve, type TaskType } from "./task-type.js";
+import { splitTarget, type TaskType } from "./task-type.js";
 import type { Fields } from "./values.js";
 
 const OWN_OPTIONS = [
@@ -104,7 +104,7 @@ export interface ScheduleView extends Fields {
 export const queryOf = ({ user }: ScheduleOwner): string =>
   user === undefined || user === null ? "" : `?external_client=${encodeURIComponent(user)}`;
 
-function whole(name: string, ms: number | undefined): number | undefined {
+function wholeMilliseconds(name: string, ms: number | undefined): number | undefined {
   if (ms === undefined) return undefined;
   // JSON would turn such a value into null, which means the default.
   if (!Number.isFinite(ms)) throw new TypeError(`${name} must be a number of milliseconds`);
@@ -114,7 +114,7 @@ function whole(name: string, ms: number | undefined): number | undefined {
 /** Builds a schedule's request. An undefined `conversation` means the conversation of the handler's task. */
 export function scheduleRequest(
   target: string | TaskType,
-  given: unknown,
+  rawInput: unknown,
   {
     cron,
     every_ms,
@@ -131,35 +131,39 @@ export function scheduleRequest(
 ): Fields {
   // A misspelt `timezone` would otherwise be passed on as a task option, and leave the schedule in UTC.
   const lettersOf = (name: string): string => name.replaceAll("_", "").toLowerCase();
-  const meant = Object.keys(rest).flatMap((name) => OWN_OPTIONS.filter((own) => lettersOf(own) === lettersOf(name)));
-  if (meant.length > 0) throw new TypeError(`a schedule option is misspelt: use "${meant.join('" and "')}"`);
+  const intendedOptions = Object.keys(rest).flatMap((name) =>
+    OWN_OPTIONS.filter((known) => lettersOf(known) === lettersOf(name)),
+  );
+  if (intendedOptions.length > 0) {
+    throw new TypeError(`a schedule option is misspelt: use "${intendedOptions.join('" and "')}"`);
+  }
   warnOfUnknown("a task", rest, TASK_OPTIONS, OWN_OPTIONS);
 
-  const terms: TaskOptions = rest;
-  const [name, type] = resolve(target);
-  const isPlain = conversation === null;
-  const input = isPlain ? given : asScheduledInput(given, Boolean(type), terms.options !== undefined);
-  const task = taskRequest(name, input, terms, Boolean(type) && isPlain);
+  const taskOptions: TaskOptions = rest;
+  const [name, type] = splitTarget(target);
+  const isStandalone = conversation === null;
+  const input = isStandalone ? rawInput : asScheduledInput(rawInput, Boolean(type), taskOptions.options !== undefined);
+  const task = taskRequest(name, input, taskOptions, Boolean(type) && isStandalone);
 
   // Restore the options' original values. `declare` checks those, and recorded steps have hashed them in that form.
-  for (const [option, value] of Object.entries(terms)) {
+  for (const [option, value] of Object.entries(taskOptions)) {
     if (option in task && option !== "input") task[option] = value;
   }
 
   return {
     cron,
-    every_ms: whole("every_ms", every_ms),
+    every_ms: wholeMilliseconds("every_ms", every_ms),
     at: at instanceof Date ? at.toISOString() : at,
-    after_ms: whole("after_ms", after_ms),
+    after_ms: wholeMilliseconds("after_ms", after_ms),
     // An undefined field could change the digests of steps that earlier releases have recorded.
-    ...(latest_ms !== undefined && { latest_ms: whole("latest_ms", latest_ms) }),
+    ...(latest_ms !== undefined && { latest_ms: wholeMilliseconds("latest_ms", latest_ms) }),
     time_zone,
     if_busy,
-    late_ms: whole("late_ms", late_ms),
-    spread_ms: whole("spread_ms", spread_ms),
+    late_ms: wholeMilliseconds("late_ms", late_ms),
+    spread_ms: wholeMilliseconds("spread_ms", spread_ms),
     conversation,
     // A scheduled run gets no random idempotency key, and does not belong to the trace that declared the schedule.
-    task: { ...task, key: terms.key, metadata: terms.metadata },
+    task: { ...task, key: taskOptions.key, metadata: taskOptions.metadata },
   };
 }
 

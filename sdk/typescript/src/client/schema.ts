@@ -20,13 +20,13 @@ interface Issue {
   path?: readonly (PropertyKey | { key: PropertyKey })[];
 }
 
-export interface Misfit {
+export interface ValidationIssue {
   /** The path of the invalid field, such as `items[0].count`. */
   field: string;
   reason: string;
 }
 
-export type Checked = { value: unknown; misfit?: undefined } | { misfit: Misfit };
+export type ValidationResult = { value: unknown; issue?: undefined } | { issue: ValidationIssue };
 
 function fieldOf({ path = [] }: Issue): string {
   const keys = Array.from(path, (segment) => (typeof segment === "object" ? segment.key : segment));
@@ -34,11 +34,11 @@ function fieldOf({ path = [] }: Issue): string {
   return names.join("").replace(/^\./, "");
 }
 
-export async function check(schema: Schema, given: unknown): Promise<Checked> {
-  const { value, issues } = (await schema["~standard"].validate(given)) as { value?: unknown; issues?: Issue[] };
+export async function validateSchema(schema: Schema, input: unknown): Promise<ValidationResult> {
+  const { value, issues } = (await schema["~standard"].validate(input)) as { value?: unknown; issues?: Issue[] };
   if (!issues) return { value };
   const [first = { message: "the value does not match the schema" }] = issues;
-  return { misfit: { field: fieldOf(first), reason: first.message } };
+  return { issue: { field: fieldOf(first), reason: first.message } };
 }
 
 /** Returns the JSON Schema of a schema's input, if its library implements Standard JSON Schema. */

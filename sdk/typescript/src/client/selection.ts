@@ -76,7 +76,7 @@ const FIELDS: Record<keyof TaskFilter, string> = {
 };
 
 /** Converts a filter to request fields. `names` maps each filter to its name in the API. */
-export function fieldsOf(filter: object, names: Record<string, string> = FIELDS): Record<string, string> {
+export function filterFields(filter: object, names: Record<string, string> = FIELDS): Record<string, string> {
   const entries = Object.entries(filter).map(([name, value]: [string, TaskFilter[keyof TaskFilter] | null]) => {
     // Silently ignoring an unknown or empty filter would select more tasks than intended.
     if (!Object.hasOwn(names, name) || value === undefined || value === null) {
@@ -96,19 +96,19 @@ export function fieldsOf(filter: object, names: Record<string, string> = FIELDS)
 
 export async function listTasks(api: Api, options: TaskListOptions): Promise<TaskView[]> {
   const { limit = 100, descendants, ...filter } = options;
-  const query = new URLSearchParams(fieldsOf(filter));
+  const query = new URLSearchParams(filterFields(filter));
   if (descendants) query.set("descendants", "true");
   return api.list(`/api/v1/tasks?${query.toString()}`, limit);
 }
 
 export async function listQuestions(api: Api, filter: QuestionFilter): Promise<OpenQuestion[]> {
-  const query = new URLSearchParams(fieldsOf(filter, QUESTION_FIELDS));
+  const query = new URLSearchParams(filterFields(filter, QUESTION_FIELDS));
   return api.list(`/api/v1/questions?${query.toString()}`);
 }
 
 export async function bulk(api: Api, action: string, options: BulkOptions): Promise<BulkResult> {
   const { question, value, dryRun, onProgress, ...filter } = options;
-  const request = { action, question, value, dry_run: dryRun, ...fieldsOf(filter) };
+  const request = { action, question, value, dry_run: dryRun, ...filterFields(filter) };
   let result: BulkResult | undefined;
   let cursor: string | null = null;
 

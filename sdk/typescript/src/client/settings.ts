@@ -6,21 +6,21 @@ import { InvalidRequest, Unauthorized } from "./errors.js";
 const ASSIGNMENT = /^[ \t]*(?:export[ \t]+)?(MUSTER_\w+)[ \t]*=[ \t]*(?:"([^"\r\n]*)|'([^'\r\n]*)|([^#\r\n]*))/gm;
 const LOOPBACK = /^(localhost|127(\.\d+){3}|\[::1\])(:|\/|$)/i;
 
-const bare = (pasted: string): string => pasted.replaceAll(/^[\s"']+|[\s"']+$/g, "");
+const trimQuotes = (pasted: string): string => pasted.replaceAll(/^[\s"']+|[\s"']+$/g, "");
 
-function assigned([, name = "", ...forms]: string[]): [string, string] {
-  const value = forms.join("").trim();
+function parseAssignment([, name = "", ...alternatives]: string[]): [string, string] {
+  const value = alternatives.join("").trim();
   // A URL, a key or a port ends at the first space. A name does not, and "5 min" must not be read as five seconds.
   return [name, /_(NAME|SECONDS)$/.test(name) ? value : value.replace(/[\s"'#].*/, "")];
 }
 
 export function setting(names: string[]): string | undefined {
-  const saved = new Map([...readEnvFile().matchAll(ASSIGNMENT)].map(assigned));
-  return names.map((name) => globalThis.process?.env?.[name] || saved.get(name)).find(Boolean);
+  const envFileValues = new Map([...readEnvFile().matchAll(ASSIGNMENT)].map(parseAssignment));
+  return names.map((name) => globalThis.process?.env?.[name] || envFileValues.get(name)).find(Boolean);
 }
 
-export function findUrl(given: string | undefined): string {
-  let url = bare(given || setting(["MUSTER_URL"]) || "http://127.0.0.1:4000");
+export function findUrl(configured: string | undefined): string {
+  let url = trimQuotes(configured || setting(["MUSTER_URL"]) || "http://127.0.0.1:4000");
   if (!url.includes("://")) url = `${LOOPBACK.test(url) ? "http" : "https"}://${url}`;
   if (!/^(http|ws)s?:/i.test(url) || !URL.canParse(url)) {
     throw new InvalidRequest("Set MUSTER_URL to an address like http://127.0.0.1:4000.", "invalid_url");
@@ -35,10 +35,10 @@ export function findUrl(given: string | undefined): string {
  */
 export type KeyFunction = () => string | null | undefined | Promise<string | null | undefined>;
 
-function asKey(given: unknown, otherwise: string): string {
-  const key = typeof given === "string" ? bare(given) : "";
+function asKey(configured: unknown, errorMessage: string): string {
+  const key = typeof configured === "string" ? trimQuotes(configured) : "";
   if (/^[!-~]+$/.test(key)) return key;
-  throw new Unauthorized(otherwise, "unauthenticated");
+  throw new Unauthorized(errorMessage, "unauthenticated");
 }
 
 /** Holds a fixed key, or the function that returns the current key. */
@@ -48,13 +48,13 @@ export class Key {
   readonly #renew: KeyFunction | undefined;
   latest = "";
 
-  constructor(given: string | KeyFunction | undefined, name: string) {
-    if (typeof given === "function") {
-      this.#renew = given;
+  constructor(configured: string | KeyFunction | undefined, name: string) {
+    if (typeof configured === "function") {
+      this.#renew = configured;
       return;
     }
     const missing = `Set ${name} to an agent key, or run \`muster dev\` in this folder to create one.`;
-    this.latest = asKey(given || setting([name, "MUSTER_KEY"]), missing);
+    this.latest = asKey(configured || setting([name, "MUSTER_KEY"]), missing);
     const isToken = this.latest.includes(".");
     if (!isToken) this.advice = `: set ${name} to the key of an agent on that server`;
   }

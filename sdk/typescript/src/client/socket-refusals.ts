@@ -16,7 +16,7 @@ const RETRYABLE = [
   "upgrade_pending",
 ];
 
-export function socketRefusal(response: { reason: string; message?: string }): MusterError {
+export function socketError(response: { reason: string; message?: string }): MusterError {
   const { reason, message = reason } = response;
   const ErrorClass = RETRYABLE.includes(reason) ? Unavailable : MusterError;
   return new ErrorClass(message, reason, response);

@@ -11,7 +11,7 @@ import {
   warnOfUnknown,
 } from "./options.js";
 import { isDid, isId } from "./targets.js";
-import { resolve, type TaskType } from "./task-type.js";
+import { splitTarget, type TaskType } from "./task-type.js";
 import { withTrace } from "./tracing.js";
 import { explicitOptions } from "./unset-values.js";
 import { type Fields, isFields, randomKey } from "./values.js";
@@ -31,32 +31,32 @@ function submission(target: string | undefined, fields: Fields): Fields {
 
 export function turnRequest(
   field: "message" | "instruction",
-  given: unknown,
+  content: unknown,
   target: string | TaskType | undefined,
   { files, ...options }: TurnOptions,
 ): Fields {
   warnOfUnknown("a turn", options, TURN_OPTIONS, OWN_OPTIONS);
-  const [name, type] = resolve(target);
+  const [name, type] = splitTarget(target);
 
-  let message = given;
-  if (type) message = asMessage(given);
-  else if (isFields(given) && Object.keys(given).join() === "text") message = given.text;
+  let message = content;
+  if (type) message = asMessage(content);
+  else if (isFields(content) && Object.keys(content).join() === "text") message = content.text;
   if (files?.length) message = messageWith(message, files);
   return submission(name, { ...options, [field]: message });
 }
 
 export function taskRequest(
   target: string,
-  given: unknown,
+  content: unknown,
   { options, files, ...fields }: TaskOptions,
   isTyped: boolean,
 ): Fields {
   warnOfUnknown("a task", fields, TASK_OPTIONS, OWN_OPTIONS);
 
-  let input = given;
-  if (isTyped && files?.length) input = { message: messageWith(asMessage(given), files) };
-  else if (isTyped) input = asTaskInput(given, options !== undefined);
-  else if (typeof given === "string") input = { text: given };
+  let input = content;
+  if (isTyped && files?.length) input = { message: messageWith(asMessage(content), files) };
+  else if (isTyped) input = asTaskInput(content, options !== undefined);
+  else if (typeof content === "string") input = { text: content };
   if (!isTyped && files?.length) input = inputWith(input, files);
 
   if (options !== undefined) {

@@ -3,7 +3,7 @@
 import { type Api, pathOf } from "./api.js";
 import { InvalidRequest, NotFound } from "./errors.js";
 import type { TaskOptions } from "./options.js";
-import { resolve, type TaskType } from "./task-type.js";
+import { splitTarget, type TaskType } from "./task-type.js";
 import { isFields } from "./values.js";
 
 /**
@@ -28,7 +28,7 @@ export type AgentTarget = string | { id: string; capability?: string | undefined
  */
 export type Target = AgentTarget | Deal;
 
-interface Addressed<Options> {
+interface ResolvedTarget<Options> {
   /** A capability, an id or a DID. */
   target: string;
   type: TaskType | undefined;
@@ -43,13 +43,16 @@ const UUID = /^[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}$/i;
 export const isId = (name: string): boolean => UUID.test(name);
 export const isDid = (name: unknown): name is `did:${string}` => typeof name === "string" && name.startsWith("did:");
 
-export function addressed<Options extends TaskOptions>(given: Target | TaskType, options: Options): Addressed<Options> {
-  const fields = isFields(given) ? (given as Record<string, string>) : {};
+export function resolveTarget<Options extends TaskOptions>(
+  callee: Target | TaskType,
+  options: Options,
+): ResolvedTarget<Options> {
+  const fields = isFields(callee) ? (callee as Record<string, string>) : {};
   // Python and Rust write a deal in snake case.
   const agreementId = fields.agreementId ?? fields.agreement_id;
-  const agent = isDid(given) ? given : (fields.providerAgentId ?? fields.provider_agent_id ?? fields.id);
+  const agent = isDid(callee) ? callee : (fields.providerAgentId ?? fields.provider_agent_id ?? fields.id);
   if (agent === undefined) {
-    const [target, type] = resolve(given as string | TaskType);
+    const [target, type] = splitTarget(callee as string | TaskType);
     return { target, type, options, recordedAs: target };
   }
 

@@ -81,7 +81,7 @@ export class TaskHandle<Output = Json> {
 
     // Parts that were stored before this read began are buffered until all have arrived, because a restart among them
     // may retract some.
-    let held: (Part & { seq: number })[] = [];
+    let buffered: (Part & { seq: number })[] = [];
     for await (const data of this.#events(0, signal)) {
       switch (data.event) {
         case "stream.joined":
@@ -94,8 +94,8 @@ export class TaskHandle<Output = Json> {
           storedSeq = data.seq;
           break;
         case "stream.restart":
-          if (data.restored) held = [];
-          held = held.filter(({ seq, type }) => seq <= data.keep_seq || type === "wait" || type === "answer");
+          if (data.restored) buffered = [];
+          buffered = buffered.filter(({ seq, type }) => seq <= data.keep_seq || type === "wait" || type === "answer");
           if (firstTextSeq > data.keep_seq) firstTextSeq = Infinity;
 
           if (yieldedSeq <= data.keep_seq) break;
@@ -106,10 +106,10 @@ export class TaskHandle<Output = Json> {
           const part = { type: "text", ...data.part, seq: data.seq } as Part & { seq: number };
           if (part.type === "text") part.text = data.content;
           if (isAnswerText(part)) firstTextSeq = Math.min(firstTextSeq, data.seq);
-          held.push(part);
+          buffered.push(part);
           if (data.seq < storedSeq) break;
           yieldedSeq = data.seq;
-          yield* held.splice(0);
+          yield* buffered.splice(0);
           break;
         }
         case "stream.error":

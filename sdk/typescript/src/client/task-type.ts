@@ -3,7 +3,7 @@
 import { TaskFailed } from "./errors.js";
 import { findInput } from "./inputs.js";
 import { warnOfUnknown } from "./options.js";
-import { check, type Checked, jsonSchemaOf, type Schema } from "./schema.js";
+import { validateSchema, type ValidationResult, jsonSchemaOf, type Schema } from "./schema.js";
 import type { Json } from "./values.js";
 
 /** The default schema type, which accepts any JSON value. */
@@ -61,7 +61,7 @@ export function taskType<In extends Schema = AnySchema, Out extends Schema = Any
 }
 
 /** Returns a target's name, and its task type if it has one. */
-export const resolve = <Name extends string | undefined>(target: Name | TaskType): [Name | string, TaskType?] =>
+export const splitTarget = <Name extends string | undefined>(target: Name | TaskType): [Name | string, TaskType?] =>
   typeof target === "object" && target !== null ? [target.capability, target] : [target];
 
 export function inputSchemaOf({ capability, input, inputSchema }: TaskType): object | undefined {
@@ -78,22 +78,25 @@ export function inputSchemaOf({ capability, input, inputSchema }: TaskType): obj
 }
 
 /** Validates a JSON value. Null is also tried as undefined, because JSON cannot express the difference. */
-async function read(schema: Schema, value: unknown): Promise<Checked> {
-  const checked = await check(schema, value ?? null);
-  if (!checked.misfit || (value ?? null) !== null) return checked;
-  const absent = await check(schema, undefined);
-  return absent.misfit ? checked : absent;
+async function validateJson(schema: Schema, value: unknown): Promise<ValidationResult> {
+  const checked = await validateSchema(schema, value ?? null);
+  if (!checked.issue || (value ?? null) !== null) return checked;
+  const asUndefined = await validateSchema(schema, undefined);
+  return asUndefined.issue ? checked : asUndefined;
 }
 
-function valueOf(side: "input" | "output", checked: Checked): unknown {
-  if (!checked.misfit) return checked.value;
-  const { field, reason } = checked.misfit;
+function valueOf(side: "input" | "output", checked: ValidationResult): unknown {
+  if (!checked.issue) return checked.value;
+  const { field, reason } = checked.issue;
   const message = `the ${side} is invalid${field && ` at ${field}`}: ${reason}`;
   throw new TypeMismatch({ type: `invalid_${side}`, message, details: { field } });
 }
 
-export async function decodeInput({ input }: TaskType, given: unknown): Promise<unknown> {
-  return valueOf("input", await findInput(given, (value) => (input ? read(input, value) : Promise.resolve({ value }))));
+export async function decodeInput({ input }: TaskType, taskInput: unknown): Promise<unknown> {
+  return valueOf(
+    "input",
+    await findInput(taskInput, (value) => (input ? validateJson(input, value) : Promise.resolve({ value }))),
+  );
 }
 
 /**
@@ -101,14 +104,14 @@ export async function decodeInput({ input }: TaskType, given: unknown): Promise<
  * caller applies the schema's transforms itself.
  */
 export async function checkOutput({ output }: TaskType, json: unknown): Promise<void> {
-  if (output) valueOf("output", await read(output, json));
+  if (output) valueOf("output", await validateJson(output, json));
 }
 
 export async function decodeOutput({ output }: TaskType, json: unknown): Promise<unknown> {
   if (!output) return json;
-  const checked = await read(output, json);
+  const checked = await validateJson(output, json);
   // A child that returns nothing has its streamed text as its result. A caller whose schema expects no result ignores
   // that text.
-  const nothing = checked.misfit && typeof json === "string" ? await read(output, null) : checked;
-  return valueOf("output", nothing.misfit ? checked : nothing);
+  const asNull = checked.issue && typeof json === "string" ? await validateJson(output, null) : checked;
+  return valueOf("output", asNull.issue ? checked : asNull);
 }

@@ -10,7 +10,7 @@ interface Span {
   end(): void;
 }
 
-interface Registered {
+interface OpenTelemetryGlobal {
   context?: { active(): unknown };
   propagation?: Record<"inject" | "extract", (context: unknown, carrier: Fields, accessor: object) => unknown>;
   trace?: {
@@ -28,20 +28,20 @@ const ACCESSOR = {
   set: (carrier: Fields, name: string, value: string) => (carrier[name] = value),
 };
 
-const registered = (): Registered =>
-  (Reflect.get(globalThis, Symbol.for("opentelemetry.js.api.1")) ?? {}) as Registered;
+const openTelemetry = (): OpenTelemetryGlobal =>
+  (Reflect.get(globalThis, Symbol.for("opentelemetry.js.api.1")) ?? {}) as OpenTelemetryGlobal;
 
 export function withTrace(metadata: unknown): unknown {
-  const { context, propagation } = registered();
+  const { context, propagation } = openTelemetry();
   const carrier: Fields = {};
   if (context) propagation?.inject(context.active(), carrier, ACCESSOR);
   const { traceparent, tracestate } = carrier;
-  const own = metadata ?? {};
-  return traceparent && isFields(own) ? { traceparent, tracestate, ...own } : metadata;
+  const userMetadata = metadata ?? {};
+  return traceparent && isFields(userMetadata) ? { traceparent, tracestate, ...userMetadata } : metadata;
 }
 
 export function inSpan(task: TaskView, ended: AbortSignal, handler: () => Promise<unknown>): Promise<unknown> {
-  const { context, propagation, trace } = registered();
+  const { context, propagation, trace } = openTelemetry();
   if (!context || !trace || !propagation) return handler();
   const parent = propagation.extract(context.active(), isFields(task.metadata) ? task.metadata : {}, ACCESSOR);
   const options = { kind: KIND_CONSUMER, attributes: { "muster.task.id": task.id } };

@@ -45,8 +45,8 @@ function onDisk(): Disk {
   return disk;
 }
 
-export function nameOf(data: FileData, given: string | undefined): string {
-  if (given) return given;
+export function nameOf(data: FileData, fileName: string | undefined): string {
+  if (fileName) return fileName;
   if (typeof data === "string") {
     throw new TypeError(
       "the file needs a name: pass `name`. If your string is a path and not the file's content, pass { path }" +
@@ -55,8 +55,8 @@ export function nameOf(data: FileData, given: string | undefined): string {
   }
 
   const { name, path } = (data ?? {}) as { name?: unknown; path?: unknown };
-  const own = typeof path === "string" ? path.split(/[\\/]/).at(-1) : name;
-  return typeof own === "string" && own ? own : "file";
+  const derivedName = typeof path === "string" ? path.split(/[\\/]/).at(-1) : name;
+  return typeof derivedName === "string" && derivedName ? derivedName : "file";
 }
 
 /**
@@ -88,8 +88,8 @@ export class Transfers {
   }
 
   async upload(data: FileData, options: UploadOptions = {}): Promise<StoredFile> {
-    const given = nameOf(data, options.name);
-    const mediaType = options.mediaType || (data instanceof Blob && data.type) || mediaTypeOf(given);
+    const fileName = nameOf(data, options.name);
+    const mediaType = options.mediaType || (data instanceof Blob && data.type) || mediaTypeOf(fileName);
     if (/[^ -~]/.test(mediaType)) {
       throw new InvalidRequest(
         `${JSON.stringify(mediaType)} is not a valid media type: use a value such as application/pdf`,
@@ -98,7 +98,7 @@ export class Transfers {
     }
 
     // An unpaired surrogate cannot be encoded as UTF-8.
-    const query = `name=${encodeURIComponent(given.replace(/\p{Surrogate}/gu, "\ufffd"))}`;
+    const query = `name=${encodeURIComponent(fileName.replace(/\p{Surrogate}/gu, "\ufffd"))}`;
     const path = `/api/v1/files?${query}${this.#taskQuery("&")}`;
     const { id, url, name, media_type, size } = await withBlob(data, (blob) =>
       this.#api.upload<StoredFile>(path, blob, mediaType),
@@ -112,13 +112,13 @@ export class Transfers {
 
   /** Downloads a file whose metadata is already known. */
   async content({ id, size }: StoredFile): Promise<Uint8Array<ArrayBuffer>> {
-    const whole = new Uint8Array(size);
+    const content = new Uint8Array(size);
     let length = 0;
     for await (const piece of this.#api.bytes(this.#path(id, ""), size)) {
-      whole.set(piece, length);
+      content.set(piece, length);
       length += piece.length;
     }
-    return whole;
+    return content;
   }
 
   async read(file: FileLike): Promise<Uint8Array<ArrayBuffer>> {

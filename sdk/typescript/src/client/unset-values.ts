@@ -10,9 +10,9 @@ export const NAMED_VALUES = ["tags", "budget", "user_budget_max", "use"];
  * Replaces `undefined` with `null` in tags or amounts. A string or an array is passed on for the server to parse or
  * reject.
  */
-export function explicitEntries(given: unknown): unknown {
-  if (!isFields(given) || typeof given.toJSON === "function") return given;
-  const entries = given instanceof Map ? [...(given as Map<string, unknown>)] : Object.entries(given);
+export function explicitEntries(namedValues: unknown): unknown {
+  if (!isFields(namedValues) || typeof namedValues.toJSON === "function") return namedValues;
+  const entries = namedValues instanceof Map ? [...(namedValues as Map<string, unknown>)] : Object.entries(namedValues);
   return Object.fromEntries(entries.map(([name, value]) => [name, value ?? null]));
 }
 

@@ -2,7 +2,7 @@
 
 import type { Api } from "./api.js";
 import type { Tags } from "./options.js";
-import { fieldsOf } from "./selection.js";
+import { filterFields } from "./selection.js";
 
 /** The total for each kind of usage as a decimal string, as in `{ cost: "0.50" }`. */
 type Sums = Record<string, string>;
@@ -45,5 +45,5 @@ export interface TaskUsage {
 const FIELDS = { per: "per", every: "every", tags: "tags", since: "since", before: "before" };
 
 export async function usageSums(api: Api, query: UsageQuery): Promise<UsageSum[]> {
-  return api.request("GET", `/api/v1/usage?${new URLSearchParams(fieldsOf(query, FIELDS)).toString()}`);
+  return api.request("GET", `/api/v1/usage?${new URLSearchParams(filterFields(query, FIELDS)).toString()}`);
 }

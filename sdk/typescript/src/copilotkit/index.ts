@@ -3,12 +3,12 @@
 
 import { type AbstractAgent, type BaseEvent, HttpAgent, type RunAgentInput } from "@ag-ui/client";
 import { Observable } from "rxjs";
-import { askThread, asResponse, type RunInput } from "../ag-ui/door.js";
+import { requestConversation, asResponse, type RunInput } from "../ag-ui/door.js";
 import { InvalidRequest, Unauthorized } from "../client/errors.js";
 import { findUrl } from "../client/settings.js";
 import { randomKey, type Turn } from "../client/values.js";
 import { UserClient } from "../react/user-client.js";
-import { rejoining } from "./rejoining.js";
+import { runWithReconnects } from "./rejoining.js";
 
 const ENDED = ["completed", "failed", "cancelled"];
 
@@ -64,7 +64,7 @@ class MusterRunner {
     const client = this.#client(ownerId);
     (agent as HttpAgent).fetch = (_, { body, signal }) => {
       const sent = JSON.parse(body as string) as RunInput;
-      return Promise.resolve(asResponse(rejoining(client, target, sent, signal as AbortSignal)));
+      return Promise.resolve(asResponse(runWithReconnects(client, target, sent, signal as AbortSignal)));
     };
 
     return new Observable((subscriber) => {
@@ -84,7 +84,7 @@ class MusterRunner {
       const connection = new AbortController();
       const follow = async (): Promise<void> => {
         const input = { threadId, runId: randomKey(), messages: [] };
-        for await (const event of rejoining(client, target, input, connection.signal)) subscriber.next(event);
+        for await (const event of runWithReconnects(client, target, input, connection.signal)) subscriber.next(event);
       };
       follow().then(
         () => subscriber.complete(),
@@ -96,13 +96,14 @@ class MusterRunner {
 
   /** Returns whether the thread has an unfinished turn. */
   async isRunning({ threadId, ownerId }: ThreadRequest): Promise<boolean> {
-    const [newest] = (await askThread<Turn[]>(this.#client(ownerId), threadId, "GET", "/turns?limit=1")) ?? [];
+    const [newest] =
+      (await requestConversation<Turn[]>(this.#client(ownerId), threadId, "GET", "/turns?limit=1")) ?? [];
     return newest !== undefined && !ENDED.includes(newest.status);
   }
 
   /** Cancels the unfinished turns of the thread. The run stops in every browser that shows the thread. */
   async stop({ threadId, ownerId }: ThreadRequest): Promise<boolean> {
-    return (await askThread(this.#client(ownerId), threadId, "POST", "/stop")) !== undefined;
+    return (await requestConversation(this.#client(ownerId), threadId, "POST", "/stop")) !== undefined;
   }
 
   #target(agentId = "default"): string {

@@ -8,7 +8,7 @@ import type { UserClient } from "../react/user-client.js";
 /**
  * How many connections in a row may break quickly. A stream that can never be read must eventually end with an error.
  */
-const CUTS_MAX = 5;
+const DISCONNECTS_MAX = 5;
 const STEADY_MS = 10_000;
 
 /** For each start event: the type of its end event, and the id field that the two share. */
@@ -24,25 +24,30 @@ const SPANS: Record<string, [string, string]> = {
  * Tracks what a run has started and not ended. The AG-UI client throws at a second start, and if the run ends while
  * anything is open.
  */
-class Spans {
-  #ends: RunEvent[] = [];
+class OpenSpans {
+  #pendingEnds: RunEvent[] = [];
   /** Whether the run and each of its sub-agents is still open. Each of them may start only once. */
-  readonly #begun = new Map<unknown, boolean>();
+  readonly #isOpenById = new Map<unknown, boolean>();
 
   /** Records an event, and returns whether it may be passed to the client. */
   admit(event: RunEvent): boolean {
     const { type, subagentRunId } = event;
     if (type === "RUN_STARTED" || type === "SUBAGENT_STARTED") {
-      if (this.#begun.has(subagentRunId)) return false;
-      this.#begun.set(subagentRunId, true);
+      if (this.#isOpenById.has(subagentRunId)) return false;
+      this.#isOpenById.set(subagentRunId, true);
     } else if (type === "SUBAGENT_FINISHED" || type === "SUBAGENT_ERROR") {
-      if (!this.#begun.get(subagentRunId)) return false;
-      this.#begun.set(subagentRunId, false);
+      if (!this.#isOpenById.get(subagentRunId)) return false;
+      this.#isOpenById.set(subagentRunId, false);
     }
 
     const [end, field] = SPANS[type] ?? [];
-    if (end && field) this.#ends.unshift({ type: end, [field]: event[field], subagentRunId });
-    else this.#ends = this.#ends.filter((open) => Object.keys(open).some((name) => open[name] !== event[name]));
+    if (end && field) {
+      this.#pendingEnds.unshift({ type: end, [field]: event[field], subagentRunId });
+    } else {
+      this.#pendingEnds = this.#pendingEnds.filter((open) =>
+        Object.keys(open).some((name) => open[name] !== event[name]),
+      );
+    }
     return true;
   }
 
@@ -50,13 +55,13 @@ class Spans {
    * Returns the end events for everything except the sub-agents. After reconnecting, the server restarts whatever is
    * still open.
    */
-  cut(): RunEvent[] {
-    return this.#ends.splice(0);
+  closeForReconnect(): RunEvent[] {
+    return this.#pendingEnds.splice(0);
   }
 
   /** Returns the end events for the sub-agents whose own end event was lost with a connection. */
   finish(): RunEvent[] {
-    const open = [...this.#begun].filter(([id, isOpen]) => id !== undefined && isOpen);
+    const open = [...this.#isOpenById].filter(([id, isOpen]) => id !== undefined && isOpen);
     return open.reverse().map(([subagentRunId]) => ({ type: "SUBAGENT_FINISHED", subagentRunId }));
   }
 }
@@ -65,30 +70,30 @@ class Spans {
  * Yields a run's events across reconnects. Sending the same input again joins the same turn, and starts with a snapshot
  * that replaces the page's messages.
  */
-export async function* rejoining(
+export async function* runWithReconnects(
   client: UserClient,
   target: string,
   input: RunInput,
   signal: AbortSignal,
 ): AsyncGenerator<RunEvent, void> {
-  const spans = new Spans();
-  let cuts = 0;
+  const spans = new OpenSpans();
+  let disconnects = 0;
   for (;;) {
-    const exchange = await openRun(client, target, input);
+    const request = await openRun(client, target, input);
     const opened = performance.now();
     try {
-      for await (const event of eventsOf(exchange, signal)) {
+      for await (const event of eventsOf(request, signal)) {
         if (event.type === "RUN_FINISHED") yield* spans.finish();
         if (spans.admit(event)) yield event;
       }
       return;
     } catch (error) {
-      cuts = performance.now() - opened > STEADY_MS ? 1 : cuts + 1;
-      if (!(error instanceof Unavailable) || cuts > CUTS_MAX) throw error;
+      disconnects = performance.now() - opened > STEADY_MS ? 1 : disconnects + 1;
+      if (!(error instanceof Unavailable) || disconnects > DISCONNECTS_MAX) throw error;
     }
 
-    yield* spans.cut();
-    await backOff(cuts);
+    yield* spans.closeForReconnect();
+    await backOff(disconnects);
     signal.throwIfAborted();
   }
 }

@@ -3,7 +3,7 @@
 import { AgentContext } from "./agent-context.js";
 import { callableMethods, type CallableOptions } from "./callable.js";
 import type { Connection, ConnectionContext } from "./connection.js";
-import { scopes } from "./context.js";
+import { eventContexts } from "./context.js";
 import type { WSMessage } from "./encoding.js";
 import type { Instance } from "./instance.js";
 import type { Task } from "./marketplace.js";
@@ -137,7 +137,7 @@ export class Agent<Env = unknown, State = unknown, Props = unknown> {
    * to continue normal handling.
    */
   async fetch(request: Request): Promise<Response> {
-    const accept = scopes.getStore()?.accept;
+    const accept = eventContexts.getStore()?.accept;
     if (!accept) return this.onRequest(request);
     await accept(request);
     // The `Response` constructor rejects the status 101.

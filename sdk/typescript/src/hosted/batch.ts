@@ -42,7 +42,9 @@ export function encodeBatch(texts: string[]): Buffer {
     buffer[end] = FINAL_TEXT;
     const start = buffer.writeInt32LE(mask, writeLength(buffer, end + 1, lengths[index]!));
     end = start + buffer.write(text, start);
-    for (let at = start; at < end; at += 4) words.setInt32(at, words.getInt32(at, true) ^ mask, true);
+    for (let offset = start; offset < end; offset += 4) {
+      words.setInt32(offset, words.getInt32(offset, true) ^ mask, true);
+    }
   }
 
   return buffer.subarray(0, end);

@@ -1,16 +1,16 @@
 // Encodes the arguments and results of calls between hosted agents. They are sent as JSON, which every library can
 // read, and also as a structured clone if JSON would change them.
 
-import { deserialize, isOwnClass, isPlain, type Reducers, type Revivers, serialize } from "./clone.js";
+import { deserialize, isClassInstance, isPlain, type Reducers, type Revivers, serialize } from "./clone.js";
 
 // The key that marks an object as a wrapper around a structured clone.
-export const MARK = "$clone";
+export const CLONE_KEY = "$clone";
 
-type Message = Request | Response;
+type HttpMessage = Request | Response;
 
-const isMessage = (value: unknown): value is Message => value instanceof Request || value instanceof Response;
+const isHttpMessage = (value: unknown): value is HttpMessage => value instanceof Request || value instanceof Response;
 const hasOwnJson = (value: unknown): value is { toJSON: () => unknown } =>
-  (isPlain(value) || isOwnClass(value)) && typeof value.toJSON === "function";
+  (isPlain(value) || isClassInstance(value)) && typeof value.toJSON === "function";
 
 /** Whether the value survives a round trip through JSON unchanged. */
 export function isJson(value: unknown, seen = new Set<unknown>()): boolean {
@@ -21,10 +21,10 @@ export function isJson(value: unknown, seen = new Set<unknown>()): boolean {
   if (Array.isArray(value)) {
     return Object.keys(value).length === value.length && value.every((item) => isJson(item, seen));
   }
-  return isPlain(value) && !(MARK in value) && Object.values(value).every((item) => isJson(item, seen));
+  return isPlain(value) && !(CLONE_KEY in value) && Object.values(value).every((item) => isJson(item, seen));
 }
 
-function reducers(bodyOf: (message: Message) => ArrayBuffer | undefined): Reducers {
+function reducers(bodyOf: (message: HttpMessage) => ArrayBuffer | undefined): Reducers {
   return {
     Headers: (value) => value instanceof Headers && [...value],
     Request: (value) =>
@@ -34,7 +34,7 @@ function reducers(bodyOf: (message: Message) => ArrayBuffer | undefined): Reduce
         bodyOf(value),
         { status: value.status, statusText: value.statusText, headers: value.headers },
       ],
-    Own: (value) => (hasOwnJson(value) ? [value.toJSON()] : isOwnClass(value) && [{ ...value }]),
+    Own: (value) => (hasOwnJson(value) ? [value.toJSON()] : isClassInstance(value) && [{ ...value }]),
   };
 }
 
@@ -51,16 +51,16 @@ const REVIVERS: Revivers = {
  */
 export function cloneOf(value: unknown): string | Promise<string> {
   if (value === undefined || isJson(value)) return "";
-  const messages: Message[] = [];
+  const messages: HttpMessage[] = [];
 
-  const collectBody = (message: Message): undefined => {
+  const collectBody = (message: HttpMessage): undefined => {
     if (message.body) messages.push(message);
   };
   const text = serialize(value, reducers(collectBody));
   if (messages.length === 0) return text;
 
-  const read = Promise.all(messages.map((message) => message.arrayBuffer()));
-  return read.then((bodies) =>
+  const pendingBodies = Promise.all(messages.map((message) => message.arrayBuffer()));
+  return pendingBodies.then((bodies) =>
     serialize(
       value,
       reducers((message) => bodies[messages.indexOf(message)]),
@@ -75,21 +75,23 @@ export const fromClone = (clone: string): unknown => deserialize(clone, REVIVERS
  * that it fails the receiver's type checks.
  */
 export function asJson(args: unknown[]): unknown {
-  const isLost = (value: unknown) =>
+  const isLostInJson = (value: unknown) =>
     [Map, Set, ArrayBuffer, Headers].some((Class) => value instanceof Class) ||
     ArrayBuffer.isView(value) ||
-    isMessage(value);
+    isHttpMessage(value);
   try {
-    return JSON.parse(JSON.stringify(args, (_, value: unknown) => (isLost(value) ? { [MARK]: true } : value)));
+    return JSON.parse(
+      JSON.stringify(args, (_, value: unknown) => (isLostInJson(value) ? { [CLONE_KEY]: true } : value)),
+    );
   } catch {
-    return args.map(() => ({ [MARK]: true }));
+    return args.map(() => ({ [CLONE_KEY]: true }));
   }
 }
 
 export async function wrapResult(value: unknown): Promise<unknown> {
   const clone = await cloneOf(value);
-  return clone ? { [MARK]: clone } : value;
+  return clone ? { [CLONE_KEY]: clone } : value;
 }
 
 export const unwrapResult = (value: unknown): unknown =>
-  isPlain(value) && typeof value[MARK] === "string" ? fromClone(value[MARK]) : value;
+  isPlain(value) && typeof value[CLONE_KEY] === "string" ? fromClone(value[CLONE_KEY]) : value;

@@ -9,7 +9,7 @@ export interface CallableOptions {
 
 export type Method = (...args: unknown[]) => unknown;
 
-const marked = new WeakMap<object, CallableOptions>();
+const optionsByMethod = new WeakMap<object, CallableOptions>();
 
 /**
  * A decorator that lets clients call a method. If your runtime does not support decorators, write
@@ -23,12 +23,12 @@ export function callable(options: CallableOptions = {}) {
   return (target: object, _context?: unknown, descriptor?: PropertyDescriptor): void => {
     const method: unknown = descriptor ? descriptor.value : target;
     if (typeof method !== "function") throw new TypeError("callable() can only be applied to methods");
-    marked.set(method, options);
+    optionsByMethod.set(method, options);
   };
 }
 
 export const callableOptions = (method: Method | undefined): CallableOptions | undefined =>
-  method && marked.get(method);
+  method && optionsByMethod.get(method);
 
 function* prototypeChain(object: object): Generator<object> {
   for (let owner = object; owner !== Object.prototype; owner = Object.getPrototypeOf(owner) as object) yield owner;

@@ -2,7 +2,7 @@
 
 import { fromClone, wrapResult } from "./call-values.js";
 import { callableOptions, requireMethod } from "./callable.js";
-import type { Scope } from "./context.js";
+import type { EventContext } from "./context.js";
 import { Deferred } from "../deferred.js";
 import type { Frame } from "./frames.js";
 import type { Reply } from "./reply.js";
@@ -49,18 +49,18 @@ export class StreamingResponse<Chunk = unknown> {
 }
 
 export async function handleCall(
-  { c, method: name, args: sent, clone }: Frame<"call">,
+  { c: connectionNumber, method: name, args: jsonArgs, clone }: Frame<"call">,
   reply: Reply,
-  scope: Scope,
+  scope: EventContext,
 ): Promise<void> {
   const { agent } = scope.instance;
   const method = requireMethod(agent, name);
   const options = callableOptions(method);
-  scope.forClient = c !== undefined;
+  scope.forClient = connectionNumber !== undefined;
   if (scope.forClient && !(options && scope.connection)) throw new Error(`Method ${name} is not callable`);
 
   try {
-    const args = clone ? (fromClone(clone) as unknown[]) : sent;
+    const args = clone ? (fromClone(clone) as unknown[]) : jsonArgs;
     if (!options?.streaming) {
       const result = await method.apply(agent, args);
       // A caller that can read structured clones always sends the field `clone`.

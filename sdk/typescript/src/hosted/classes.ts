@@ -3,7 +3,7 @@
 import { Agent, type AgentOptions } from "./agent.js";
 import type { AgentContext } from "./agent-context.js";
 import { hasFetchHook } from "./fetch-hook.js";
-import { kebab } from "./names.js";
+import { toKebabCase } from "./names.js";
 
 /** A class that extends `Agent`. */
 export interface AgentClass {
@@ -42,7 +42,7 @@ function marketplaceInstance(Class: AgentClass, options: AgentOptions): string |
 
 export function hostedClasses(classes: Record<string, AgentClass>): Map<string, HostedClass> {
   const hosted = new Map<string, HostedClass>();
-  let provider: HostedClass | undefined;
+  let taskHandler: HostedClass | undefined;
   for (const [className, Class] of Object.entries(classes)) {
     if (!isAgentClass(Class)) {
       throw new TypeError(
@@ -50,12 +50,12 @@ export function hostedClasses(classes: Record<string, AgentClass>): Map<string, 
       );
     }
 
-    const name = kebab(className);
-    const namesake = hosted.get(name);
-    if (namesake?.Class === Class) continue;
-    if (namesake) {
+    const name = toKebabCase(className);
+    const existing = hosted.get(name);
+    if (existing?.Class === Class) continue;
+    if (existing) {
       throw new TypeError(
-        `${namesake.className} and ${className} have the same name in URLs (${name}): rename one of the classes`,
+        `${existing.className} and ${className} have the same name in URLs (${name}): rename one of the classes`,
       );
     }
 
@@ -71,17 +71,17 @@ export function hostedClasses(classes: Record<string, AgentClass>): Map<string, 
       className,
       name,
       options,
-      marketplace: provider?.Class === Class ? undefined : marketplaceInstance(Class, options),
+      marketplace: taskHandler?.Class === Class ? undefined : marketplaceInstance(Class, options),
     };
 
     if (entry.marketplace !== undefined) {
-      if (provider) {
+      if (taskHandler) {
         throw new TypeError(
-          `${provider.className} and ${className} both handle tasks, but a host allows only one such class. To ` +
+          `${taskHandler.className} and ${className} both handle tasks, but a host allows only one such class. To ` +
             "turn off tasks for one class, add `static options = { marketplace: false }` to that class",
         );
       }
-      provider = entry;
+      taskHandler = entry;
     }
 
     hosted.set(name, entry);
@@ -90,7 +90,7 @@ export function hostedClasses(classes: Record<string, AgentClass>): Map<string, 
   return hosted;
 }
 
-export function announce({ Class, name, marketplace, options }: HostedClass): object {
+export function announcementOf({ Class, name, marketplace, options }: HostedClass): object {
   const {
     again,
     raw,

@@ -2,11 +2,11 @@
 // disconnect.
 
 import { Connection } from "./connection.js";
-import { type Scope, scopes } from "./context.js";
+import { type EventContext, eventContexts } from "./context.js";
 import { decodeBytes, messageField, type WSMessage } from "./encoding.js";
 import { fetchOf } from "./fetch-hook.js";
 import type { Frame, ListedConnection } from "./frames.js";
-import { guard, refusalCode, toHeaders } from "./http.js";
+import { guard, rejectionCloseCode, toHeaders } from "./http.js";
 import type { Instance } from "./instance.js";
 
 export class Clients {
@@ -17,8 +17,8 @@ export class Clients {
     this.#instance = instance;
   }
 
-  get(c: number | undefined): Connection | undefined {
-    return c === undefined ? undefined : this.#connections.get(c);
+  get(connectionNumber: number | undefined): Connection | undefined {
+    return connectionNumber === undefined ? undefined : this.#connections.get(connectionNumber);
   }
 
   open(): Connection[] {
@@ -45,7 +45,7 @@ export class Clients {
     );
   }
 
-  async connect(event: Frame<"connect">, scope: Scope): Promise<void> {
+  async connect(event: Frame<"connect">, scope: EventContext): Promise<void> {
     const instance = this.#instance;
     scope.connection ??= new Connection(instance, event, false);
     const { connection } = scope;
@@ -56,8 +56,9 @@ export class Clients {
         "onBeforeConnect",
         new Request(event.url, { headers: toHeaders(event.headers) }),
       );
-      const status = request instanceof Response ? request.status : await this.#shakeHands(connection, request, scope);
-      if (status !== 101) connection.close(refusalCode(status), "Refused");
+      const status =
+        request instanceof Response ? request.status : await this.#runHandshake(connection, request, scope);
+      if (status !== 101) connection.close(rejectionCloseCode(status), "Refused");
     } catch (error) {
       await instance.report(error, connection);
       connection.markClosed();
@@ -66,7 +67,7 @@ export class Clients {
   }
 
   /** Passes the handshake through the agent's `fetch`, and returns the status of its response. */
-  async #shakeHands(connection: Connection, request: Request, scope: Scope): Promise<number> {
+  async #runHandshake(connection: Connection, request: Request, scope: EventContext): Promise<number> {
     let isAccepted = false;
     scope.accept = async (accepted) => {
       scope.accept = undefined;
@@ -114,7 +115,7 @@ export class Clients {
 
     instance.enter();
     if (!connection) return done();
-    scopes.run({ instance, connection, forClient: true }, () => {
+    eventContexts.run({ instance, connection, forClient: true }, () => {
       const failed = (error: unknown) => void instance.report(error, connection).then(done);
       try {
         const result = instance.agent.onMessage(connection, event.text ?? decodeBytes(event));
@@ -126,11 +127,11 @@ export class Clients {
     });
   }
 
-  async closed({ c, code, reason, clean, error }: Frame<"closed">): Promise<void> {
-    const connection = this.#connections.get(c);
+  async closed({ c: connectionNumber, code, reason, clean, error }: Frame<"closed">): Promise<void> {
+    const connection = this.#connections.get(connectionNumber);
     // A connection that was refused before `onConnect` gets no `onClose`.
     if (!connection) return;
-    this.#connections.delete(c);
+    this.#connections.delete(connectionNumber);
     connection.markClosed();
     if (error) await this.#instance.report(new Error(error), connection);
 

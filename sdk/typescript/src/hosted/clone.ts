@@ -94,11 +94,11 @@ export function serialize(value: unknown, reducers?: Reducers): string {
 export const deserialize = (text: string, revivers?: Revivers): unknown =>
   parse(text, { ...revivers, ...REVIVERS } as Reducers);
 
-export function isOwnClass(value: unknown): value is { toJSON?: () => unknown } {
+export function isClassInstance(value: unknown): value is { toJSON?: () => unknown } {
   return typeof value === "object" && !isPlain(value) && Object.prototype.toString.call(value) === "[object Object]";
 }
 
-const WITHOUT_CLASSES: Reducers = { Fields: (value) => isOwnClass(value) && { ...value } };
+const WITHOUT_CLASSES: Reducers = { Fields: (value) => isClassInstance(value) && { ...value } };
 
 /**
  * Serializes a value for storage. An instance of an application's class is stored as a plain object with its fields.

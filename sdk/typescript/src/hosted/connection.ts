@@ -4,7 +4,7 @@
 import { checkSize, messageField, type WSMessage } from "./encoding.js";
 import type { Caller, ListedConnection } from "./frames.js";
 import type { Instance } from "./instance.js";
-import { keepPrivate, restorePrivate } from "./kept-values.js";
+import { encodeConnectionState, decodeConnectionState } from "./kept-values.js";
 
 const STATE_BYTES_MAX = 16 * 1024;
 export const REASON_BYTES_MAX = 123;
@@ -58,7 +58,7 @@ export class Connection<State = unknown> {
     this.caller = listed.caller ?? undefined;
     this.#tags = [...new Set([listed.id, ...(listed.tags ?? [])])];
     this.#stored = listed.state ?? null;
-    this.#state = restorePrivate(this.#stored) as State | null;
+    this.#state = decodeConnectionState(this.#stored) as State | null;
     this.#readonly = listed.readonly ?? false;
     this.#protocol = listed.protocol ?? true;
     this.#admitted = admitted;
@@ -89,7 +89,7 @@ export class Connection<State = unknown> {
   setState(next: State | null | ((previous: State | null) => State | null)): State | null {
     const state =
       (typeof next === "function" ? (next as (previous: State | null) => State | null)(this.#state) : next) ?? null;
-    const { stored, value } = keepPrivate(state, STATE_BYTES_MAX);
+    const { stored, value } = encodeConnectionState(state, STATE_BYTES_MAX);
     this.#stored = stored;
     this.#state = value as State | null;
     this.#update({ state: stored });
@@ -142,8 +142,8 @@ export class Connection<State = unknown> {
   }
 
   /** @internal */
-  setTags(given: string[]): void {
-    const tags = [...new Set([this.id, ...given])];
+  setTags(extraTags: string[]): void {
+    const tags = [...new Set([this.id, ...extraTags])];
     if (tags.length > TAGS_MAX) {
       throw new RangeError(`A connection can have at most ${TAGS_MAX - 1} tags in addition to its id`);
     }

@@ -6,7 +6,7 @@ import type { Connection } from "./connection.js";
 import type { Caller } from "./frames.js";
 import type { Instance } from "./instance.js";
 
-export interface Scope {
+export interface EventContext {
   instance: Instance;
   connection?: Connection | undefined;
   request?: Request;
@@ -20,7 +20,7 @@ export interface Scope {
 }
 
 /** @internal */
-export const scopes = new AsyncLocalStorage<Scope>();
+export const eventContexts = new AsyncLocalStorage<EventContext>();
 
 /** The result of `getCurrentAgent`. */
 export interface CurrentAgent<T> {
@@ -36,6 +36,6 @@ export interface CurrentAgent<T> {
  * handled.
  */
 export function getCurrentAgent<T extends Agent = Agent>(): CurrentAgent<T> {
-  const { instance, connection, request, caller }: Partial<Scope> = scopes.getStore() ?? {};
+  const { instance, connection, request, caller }: Partial<EventContext> = eventContexts.getStore() ?? {};
   return { agent: instance?.agent as T | undefined, connection, request, caller: caller ?? connection?.caller };
 }

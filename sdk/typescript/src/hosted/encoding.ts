@@ -1,7 +1,7 @@
 // Encodes values for the host's connection to Muster. A frame that Muster cannot read would end every instance of the
 // host, so invalid values throw here, in the code that produced them.
 
-import type { Content } from "./frames.js";
+import type { FrameContent } from "./frames.js";
 
 /** A text or binary WebSocket message. */
 export type WSMessage = string | ArrayBuffer | ArrayBufferView;
@@ -24,9 +24,9 @@ export function stringify(what: string, value: unknown): string {
     if (!(error instanceof TypeError)) throw error;
     return JSON.stringify(value, (key, item: unknown) => {
       if (typeof item !== "bigint") return item;
-      const place = key === "" ? "is a BigInt" : `has a BigInt at "${key}"`;
+      const location = key === "" ? "is a BigInt" : `has a BigInt at "${key}"`;
       const advice = "convert it with String(value), or in SQL with CAST(column AS TEXT)";
-      throw new TypeError(`${what} ${place}, which JSON cannot represent: ${advice}`);
+      throw new TypeError(`${what} ${location}, which JSON cannot represent: ${advice}`);
     });
   }
 }
@@ -62,7 +62,7 @@ export function messageField(message: WSMessage, bytesMax: number): string {
   return `"b64":"${bytes.toString("base64")}"`;
 }
 
-export function decodeBytes({ text, b64 }: Content): ArrayBuffer {
+export function decodeBytes({ text, b64 }: FrameContent): ArrayBuffer {
   // The bytes are copied, because small Buffers share their memory.
   return new Uint8Array(b64 === undefined ? Buffer.from(text ?? "") : Buffer.from(b64, "base64")).buffer;
 }

@@ -7,21 +7,21 @@ import { callableOptions, findMethod } from "./callable.js";
 
 const HANDLES_REQUESTS = /super\.fetch|\.onRequest\b|new Response\b|Response\.(json|redirect)|^[^(=]*\(\s*_?req/;
 
-const reported = new WeakSet<object>();
+const warnedClasses = new WeakSet<object>();
 
 /** Returns whether `fetch` looks like the request hook, and warns once per class if it does not. */
 export function hasFetchHook(agent: object): boolean {
   const method = findMethod(agent, "fetch");
   if (!callableOptions(method) && HANDLES_REQUESTS.test(String(method))) return true;
   const Class = agent.constructor;
-  if (!reported.has(Class)) {
+  if (!warnedClasses.has(Class)) {
     console.error(
       `muster-agents: ${Class.name}.fetch() is not run for requests unless its parameter is named ` +
         "`request`. The method must also have no @callable() decorator.",
     );
   }
 
-  reported.add(Class);
+  warnedClasses.add(Class);
   return false;
 }
 

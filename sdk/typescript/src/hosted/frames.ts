@@ -7,7 +7,7 @@ import type { TaskStatus } from "../client/values.js";
 export type HeaderList = [string, string][];
 
 /** A message or a body: text, or bytes as Base64. */
-export interface Content {
+export interface FrameContent {
   text?: string;
   b64?: string;
 }
@@ -69,7 +69,7 @@ export interface TaskRecord<Input = unknown> {
 
 export type InstanceEvent = { i: number; n: number; again?: boolean } & (
   | { t: "connect"; c: number; id: string; url: string; headers: HeaderList; caller?: Caller | null }
-  | ({ t: "message"; c: number } & Content)
+  | ({ t: "message"; c: number } & FrameContent)
   | { t: "write"; c: number; value: unknown }
   | { t: "call"; c?: number; level?: number; method: string; args: unknown[]; clone?: string }
   | ({
@@ -79,7 +79,7 @@ export type InstanceEvent = { i: number; n: number; again?: boolean } & (
       headers: HeaderList;
       caller?: Caller | null;
       level?: number;
-    } & Content)
+    } & FrameContent)
   | { t: "closed"; c: number; code: number; reason: string; clean: boolean; error?: string }
   | { t: "timer"; entry: TimerEntry; attempt: number; last?: boolean; next_at?: number }
   | { t: "task"; task: TaskRecord }
@@ -95,7 +95,7 @@ export type InstanceFrame =
   | { t: "stop"; i: number; why: string; ms: number };
 
 export type TunnelFrame =
-  | ({ t: "tunnel_send"; s: number } & Content)
+  | ({ t: "tunnel_send"; s: number } & FrameContent)
   | { t: "tunnel_ready"; s: number }
   | { t: "tunnel_close"; s: number; code: number; reason: string };
 
@@ -127,6 +127,6 @@ interface Welcome {
   tunnels?: boolean;
 }
 
-export type Incoming = CountedFrame | Welcome | { t: "ack"; got: number };
+export type IncomingFrame = CountedFrame | Welcome | { t: "ack"; got: number };
 
-export type Frame<T extends Incoming["t"]> = Extract<Incoming, { t: T }>;
+export type Frame<T extends IncomingFrame["t"]> = Extract<IncomingFrame, { t: T }>;

@@ -1,18 +1,18 @@
 // A host is a process that runs agent instances. It connects to Muster, which tells it which instances to start.
 
 import { createRequire } from "node:module";
-import { type AgentClass, announce, hostedClasses } from "./classes.js";
+import { type AgentClass, announcementOf, hostedClasses } from "./classes.js";
 import { Api } from "../client/api.js";
 import { Key, type KeyFunction, setting } from "../client/settings.js";
 import { json } from "./encoding.js";
 import type { CountedFrame, Frame } from "./frames.js";
 import { Instance } from "./instance.js";
 import { Link } from "./link.js";
-import { Questions } from "./questions.js";
-import { Namespace, setDefaultQuestions } from "./remote.js";
-import type { Run, Services } from "./run.js";
+import { ServerRequests } from "./questions.js";
+import { Namespace, setDefaultRequests } from "./remote.js";
+import type { InstanceRun, HostServices } from "./run.js";
 import { loadEngine } from "./sql/engine.js";
-import { containStrays } from "./strays.js";
+import { containUncaughtErrors } from "./strays.js";
 import { Tunnels } from "./tunnels.js";
 
 export const { version } = createRequire(import.meta.url)("../../package.json") as { version: string };
@@ -64,10 +64,10 @@ export interface HostOptions {
 type Classes = Record<string, AgentClass>;
 
 /** A hosted class, which is either an `Agent` or a Durable Object. */
-export interface Declared {
+export interface DeclaredClass {
   /** The class's entry in the host's `hello`. */
   announcement: object;
-  start: (services: Services, start: Frame<"start">) => Run;
+  start: (services: HostServices, start: Frame<"start">) => InstanceRun;
 }
 
 /** Connects this process to Muster and runs agent instances. Create this object with the `host()` function. */
@@ -79,17 +79,17 @@ export class Host<C extends Classes = Classes> {
   readonly env: { [Name in keyof C]: Namespace<InstanceType<C[Name]>> } & Record<string, unknown>;
   /** @internal */
   readonly tunnels: Tunnels;
-  readonly #classes: Map<string, Declared>;
-  readonly #instances = new Map<number, Run>();
-  readonly #services: Services;
+  readonly #classes: Map<string, DeclaredClass>;
+  readonly #instances = new Map<number, InstanceRun>();
+  readonly #services: HostServices;
 
   /** @hidden @param objects The classes of a project's Durable Objects, by their names in URLs. */
-  constructor(classes: C, options: HostOptions = {}, objects = new Map<string, Declared>()) {
+  constructor(classes: C, options: HostOptions = {}, objects = new Map<string, DeclaredClass>()) {
     const { url = setting(["MUSTER_URL"]), slots } = options;
-    const given = options.key ?? setting(["MUSTER_KEY"]);
+    const configuredKey = options.key ?? setting(["MUSTER_KEY"]);
 
     // A pasted key often has spaces or quotes around it.
-    const key = typeof given === "function" ? given : given?.replaceAll(/^\W+|\W+$/g, "");
+    const key = typeof configuredKey === "function" ? configuredKey : configuredKey?.replaceAll(/^\W+|\W+$/g, "");
 
     if (!url?.trim()) throw new TypeError("Set MUSTER_URL to Muster's address");
     if (!key) throw new TypeError("Set MUSTER_KEY to the key of an agent");
@@ -100,7 +100,7 @@ export class Host<C extends Classes = Classes> {
     this.#classes = new Map(objects);
     for (const [name, hosted] of hostedClasses(classes)) {
       this.#classes.set(name, {
-        announcement: announce(hosted),
+        announcement: announcementOf(hosted),
         start: (services, start) => new Instance(services, hosted, start),
       });
     }
@@ -115,25 +115,25 @@ export class Host<C extends Classes = Classes> {
       },
       needsTunnels: objects.size > 0,
       onFrame: (frame) => this.#receive(frame),
-      onLost: () => this.#lose(),
+      onLost: () => this.#onSessionLost(),
     });
 
     this.tunnels = new Tunnels(link);
-    const questions = new Questions(link);
-    const namespaces = Object.fromEntries(Object.keys(classes).map((name) => [name, new Namespace(questions, name)]));
+    const requests = new ServerRequests(link);
+    const namespaces = Object.fromEntries(Object.keys(classes).map((name) => [name, new Namespace(requests, name)]));
     this.env = { ...process.env, ...options.env, ...namespaces } as typeof this.env;
 
     let api: Api | undefined;
     this.#services = {
       link,
       api: () => (api ??= new Api({ url, key }, "MUSTER_KEY")),
-      questions,
+      requests,
       env: this.env,
       options,
-      onEnded: (i) => this.#instances.delete(i),
+      onEnded: (runNumber) => this.#instances.delete(runNumber),
     };
 
-    setDefaultQuestions(questions);
+    setDefaultRequests(requests);
     this.#run().catch((error: Error) => link.end(error));
   }
 
@@ -174,7 +174,7 @@ export class Host<C extends Classes = Classes> {
 
   async #run(): Promise<void> {
     if (this.#classes.size > 0) {
-      containStrays();
+      containUncaughtErrors();
       await loadEngine();
     }
 
@@ -188,7 +188,7 @@ export class Host<C extends Classes = Classes> {
 
   #receive(frame: CountedFrame): void {
     if (frame.t === "start") this.#start(frame);
-    else if (frame.t === "answer") this.#services.questions.answer(frame);
+    else if (frame.t === "answer") this.#services.requests.onResponse(frame);
     else if ("s" in frame) this.tunnels.receive(frame);
     else this.#instances.get(frame.i)?.receive(frame);
   }
@@ -205,9 +205,9 @@ export class Host<C extends Classes = Classes> {
     instance.loaded(0);
   }
 
-  #lose(): void {
+  #onSessionLost(): void {
     for (const instance of this.#instances.values()) instance.end("the connection to Muster was lost");
-    this.#services.questions.abandon(undefined, "The host is not connected to Muster");
+    this.#services.requests.abandon(undefined, "The host is not connected to Muster");
     this.tunnels.closeAll();
   }
 }

@@ -1,6 +1,6 @@
 // Converts HTTP requests to a hosted agent into Fetch `Request` objects, and streams its `Response` back to Muster.
 
-import type { Scope } from "./context.js";
+import type { EventContext } from "./context.js";
 import { checkSize, decodeBytes, json, toBuffer } from "./encoding.js";
 import { fetchOf } from "./fetch-hook.js";
 import type { Frame, HeaderList } from "./frames.js";
@@ -34,7 +34,7 @@ export async function guard(
  * Maps a rejected handshake's status to a close code. The socket is already open, and only codes from 4000 stop a
  * client from reconnecting.
  */
-export const refusalCode = (status: number): number => (status >= 400 && status < 500 ? 4000 + status : 1011);
+export const rejectionCloseCode = (status: number): number => (status >= 400 && status < 500 ? 4000 + status : 1011);
 
 export function requestOf(event: Frame<"request">, { signal }: Reply): Request {
   const body = event.method === "GET" || event.method === "HEAD" ? null : decodeBytes(event);
@@ -47,7 +47,7 @@ export function requestOf(event: Frame<"request">, { signal }: Reply): Request {
   });
 }
 
-export async function handleRequest(event: Frame<"request">, reply: Reply, scope: Scope): Promise<void> {
+export async function handleRequest(event: Frame<"request">, reply: Reply, scope: EventContext): Promise<void> {
   const { instance } = scope;
   try {
     scope.caller = event.caller ?? undefined;
@@ -75,35 +75,35 @@ export async function handleRequest(event: Frame<"request">, reply: Reply, scope
   }
 }
 
-export function headOf({ status, headers: given, type, encodeBody }: Response & { encodeBody?: string }): {
+export function headOf({ status, headers: allHeaders, type, encodeBody }: Response & { encodeBody?: string }): {
   status: number;
   headers: HeaderList;
 } {
   // If the response comes from `fetch`, its body is already decoded, but these headers still describe the encoded body.
   // Cloudflare Workers would encode the body again.
-  const stale =
-    (type !== "default" || encodeBody === "automatic") && given.has("content-encoding")
+  const staleHeaders =
+    (type !== "default" || encodeBody === "automatic") && allHeaders.has("content-encoding")
       ? ["content-encoding", "content-length"]
       : [];
-  const headers = [...given].filter(([name]) => !stale.includes(name));
+  const headers = [...allHeaders].filter(([name]) => !staleHeaders.includes(name));
   checkSize("The response's head", json(headers), HEADERS_BYTES_MAX);
   return { status, headers };
 }
 
 export async function respond(response: Response, reply: Reply): Promise<void> {
   // The head is buffered for one tick of the event loop, so that a complete response is sent as a single frame.
-  let held: { status: number; b64?: string } | undefined = headOf(response);
-  if (!response.body) return reply.done(held);
+  let buffered: { status: number; b64?: string } | undefined = headOf(response);
+  if (!response.body) return reply.done(buffered);
 
-  const release = () => {
-    if (held) reply.part(held);
-    held = undefined;
+  const sendBuffered = () => {
+    if (buffered) reply.part(buffered);
+    buffered = undefined;
   };
 
   const reader = (response.body as ReadableStream<Uint8Array>).getReader();
   const cancel = () => void reader.cancel().catch(() => undefined);
   reply.signal.addEventListener("abort", cancel);
-  const tick = setImmediate(release);
+  const tick = setImmediate(sendBuffered);
 
   try {
     while (reply.isOpen) {
@@ -111,16 +111,16 @@ export async function respond(response: Response, reply: Reply): Promise<void> {
       if (done) break;
       const bytes = toBuffer(value);
 
-      for (let at = 0; at < bytes.length && reply.isOpen; at += PART_BYTES_MAX) {
-        const part = bytes.subarray(at, at + PART_BYTES_MAX);
-        if (held?.b64 !== undefined) release();
-        if (held) held.b64 = part.toString("base64");
+      for (let offset = 0; offset < bytes.length && reply.isOpen; offset += PART_BYTES_MAX) {
+        const part = bytes.subarray(offset, offset + PART_BYTES_MAX);
+        if (buffered?.b64 !== undefined) sendBuffered();
+        if (buffered) buffered.b64 = part.toString("base64");
         else reply.part({ b64: part.toString("base64") });
         await reply.pace(part.length);
       }
     }
 
-    reply.done(held);
+    reply.done(buffered);
   } finally {
     clearImmediate(tick);
     cancel();

@@ -7,17 +7,17 @@ import { handleCall } from "./calls.js";
 import type { HostedClass } from "./classes.js";
 import { Clients } from "./clients.js";
 import type { Connection } from "./connection.js";
-import { type Scope, scopes } from "./context.js";
+import { type EventContext, eventContexts } from "./context.js";
 import type { Frame, InstanceEvent, InstanceFrame, ListedConnection } from "./frames.js";
 import { handleRequest } from "./http.js";
 import { handleNotice, handleTask } from "./marketplace.js";
 import type { Reply } from "./reply.js";
-import { Run, type Services, SLEEP_AFTER_MS } from "./run.js";
+import { InstanceRun, type HostServices, SLEEP_AFTER_MS } from "./run.js";
 import { SharedState } from "./shared-state.js";
 import { Timers } from "./timers.js";
 import type { Attempt } from "../worker/attempt.js";
 
-export class Instance extends Run {
+export class Instance extends InstanceRun {
   readonly clients = new Clients(this);
   readonly timers = new Timers(this);
   readonly attempts = new Set<Attempt>();
@@ -33,7 +33,7 @@ export class Instance extends Run {
   #deletion: Promise<unknown> | undefined;
 
   constructor(
-    services: Services,
+    services: HostServices,
     readonly hosted: HostedClass,
     start: Frame<"start">,
   ) {
@@ -63,7 +63,7 @@ export class Instance extends Run {
   }
 
   protected start({ timers, props = this.services.options.props }: Frame<"start">): Promise<void> {
-    return scopes.run({ instance: this }, async () => {
+    return eventContexts.run({ instance: this }, async () => {
       try {
         if (timers) await this.timers.load();
         await new this.hosted.Class(new AgentContext(this), this.services.env as never).onStart(props);
@@ -98,17 +98,17 @@ export class Instance extends Run {
 
   protected handle(event: InstanceEvent): void {
     if (event.t === "message") return this.clients.message(event);
-    const scope: Scope = {
+    const scope: EventContext = {
       instance: this,
       connection: this.clients.get("c" in event ? event.c : undefined),
       level: "level" in event ? event.level : 0,
     };
-    const answered = this.answer(event, (reply) => scopes.run(scope, () => this.#handle(event, reply, scope)));
+    const replied = this.replyTo(event, (reply) => eventContexts.run(scope, () => this.#handle(event, reply, scope)));
     // Once the reply is sent, no caller waits for this code, so its further calls start a new chain.
-    if (scope.level) void answered.then(() => (scope.level = 0));
+    if (scope.level) void replied.then(() => (scope.level = 0));
   }
 
-  #handle(event: InstanceEvent, reply: Reply, scope: Scope): void | Promise<void> {
+  #handle(event: InstanceEvent, reply: Reply, scope: EventContext): void | Promise<void> {
     switch (event.t) {
       case "connect":
         return this.clients.connect(event, scope);
@@ -134,8 +134,8 @@ export class Instance extends Run {
     }
   }
 
-  protected override cancel(n: number): void {
-    scopes.run({ instance: this }, () => super.cancel(n));
+  protected override cancel(eventNumber: number): void {
+    eventContexts.run({ instance: this }, () => super.cancel(eventNumber));
   }
 
   /** Passes an error to `onError`, and logs any error that the hook throws. */
@@ -159,6 +159,6 @@ export class Instance extends Run {
   }
 
   protected onEnded(message: string): void {
-    scopes.run({ instance: this }, () => this.#controller.abort(new DOMException(message, "AbortError")));
+    eventContexts.run({ instance: this }, () => this.#controller.abort(new DOMException(message, "AbortError")));
   }
 }

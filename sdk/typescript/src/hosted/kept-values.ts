@@ -1,22 +1,22 @@
 // Encodes the states that Muster stores for a hosted agent instance and for its connections. Each function also returns
 // the decoded value, so that the agent's code immediately sees what it would see after a restart.
 
-import { fromClone, isJson, MARK, unwrapResult } from "./call-values.js";
-import { isOwnClass, isPlain, type Reducers, serialize } from "./clone.js";
+import { fromClone, isJson, CLONE_KEY, unwrapResult } from "./call-values.js";
+import { isClassInstance, isPlain, type Reducers, serialize } from "./clone.js";
 import { checkSize, json, opaqueJson } from "./encoding.js";
 
 /**
  * Encodes the instance's state, which must be JSON because clients receive it. `problem` describes a `Set` or `Map`
  * whose content JSON would drop.
  */
-export function keepShared(given: unknown, bytesMax: number): { text: string; value: unknown; problem: string } {
-  const exact = opaqueJson("The state", given, bytesMax);
+export function encodeSharedState(state: unknown, bytesMax: number): { text: string; value: unknown; problem: string } {
+  const exact = opaqueJson("The state", state, bytesMax);
   // An unpaired surrogate would not survive the UTF-8 encoding of the connection.
   const text = exact.includes("\\ud") ? json(JSON.parse(exact) as object) : exact;
   let problem = "";
-  if (text === exact && isJson(given)) return { text, value: given, problem };
+  if (text === exact && isJson(state)) return { text, value: state, problem };
 
-  JSON.stringify(given, (key, item: unknown) => {
+  JSON.stringify(state, (key, item: unknown) => {
     if (item instanceof Set || item instanceof Map) {
       const what = `${item instanceof Set ? "Set" : "Map"}${key && ` at "${key}"`}`;
       problem ||= `The state is stored as JSON, so the ${what} would become {}: use an array or a plain object`;
@@ -33,7 +33,7 @@ const hasOwnJson = (value: unknown): value is { toJSON: () => unknown } =>
   !(value instanceof Date || Buffer.isBuffer(value));
 
 const WITHOUT_CLASSES: Reducers = {
-  Own: (value) => (hasOwnJson(value) ? [value.toJSON()] : isOwnClass(value) && [{ ...value }]),
+  Own: (value) => (hasOwnJson(value) ? [value.toJSON()] : isClassInstance(value) && [{ ...value }]),
 };
 
 /** Whether the only changes that JSON makes are to drop undefined properties and to copy shared references. */
@@ -42,23 +42,23 @@ function fitsJson(value: unknown, enclosing: unknown[] = []): boolean {
   const fits = (item: unknown) => fitsJson(item, [...enclosing, value]);
   if (Array.isArray(value)) return Object.keys(value).length === value.length && value.every(fits);
   if (!isPlain(value)) return isJson(value);
-  return !(MARK in value) && Object.values(value).every((item) => item === undefined || fits(item));
+  return !(CLONE_KEY in value) && Object.values(value).every((item) => item === undefined || fits(item));
 }
 
 /**
  * Encodes a connection's state. It uses a structured clone only if JSON or UTF-8 would lose something, because older
  * hosts cannot read clones.
  */
-export function keepPrivate(given: unknown, bytesMax: number): { stored: unknown; value: unknown } {
+export function encodeConnectionState(state: unknown, bytesMax: number): { stored: unknown; value: unknown } {
   const what = "The connection's state";
-  if (isJson(given) && !opaqueJson(what, given, bytesMax).includes("\\ud")) return { stored: given, value: given };
+  if (isJson(state) && !opaqueJson(what, state, bytesMax).includes("\\ud")) return { stored: state, value: state };
 
-  const clone = serialize(given, WITHOUT_CLASSES);
+  const clone = serialize(state, WITHOUT_CLASSES);
   const cloned = fromClone(clone);
   const text = fitsJson(cloned) ? JSON.stringify(cloned) : "";
-  const stored: unknown = text && !text.includes("\\ud") ? JSON.parse(text) : { [MARK]: clone };
+  const stored: unknown = text && !text.includes("\\ud") ? JSON.parse(text) : { [CLONE_KEY]: clone };
   checkSize(what, JSON.stringify(stored), bytesMax);
-  return { stored, value: restorePrivate(stored) };
+  return { stored, value: decodeConnectionState(stored) };
 }
 
-export const restorePrivate = unwrapResult;
+export const decodeConnectionState = unwrapResult;

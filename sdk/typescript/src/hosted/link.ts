@@ -4,13 +4,13 @@
 import type { Socket } from "node:net";
 import WebSocket from "ws";
 import { encodeBatch } from "./batch.js";
-import { describeRefusal } from "../client/handshake.js";
+import { describeRejection } from "../client/handshake.js";
 import { socketOptions } from "../client/network.js";
 import type { Key } from "../client/settings.js";
 import { Deferred } from "../deferred.js";
 import { checkSize, json } from "./encoding.js";
-import type { CountedFrame, Frame, Incoming } from "./frames.js";
-import { Outbox } from "./outbox.js";
+import type { CountedFrame, Frame, IncomingFrame } from "./frames.js";
+import { FrameBuffer } from "./outbox.js";
 import { sizesOf } from "./sizes.js";
 
 /** Both timeouts are shorter than Muster's, so that an instance has ended here before it starts elsewhere. */
@@ -46,24 +46,24 @@ export class Link {
   readonly #options: LinkOptions;
   readonly #ready = new Deferred();
   readonly #closed = new Deferred();
-  #outbox = new Outbox();
+  #outbox = new FrameBuffer();
   #socket: WebSocket | undefined;
   #tcp: Socket | undefined;
   #session: string | undefined;
-  #welcomed = false;
-  #wasRefused = false;
+  #isWelcomed = false;
+  #wasKeyRejected = false;
   /** Counts disconnects, so that a key which arrives for an abandoned connection attempt can be ignored. */
   #disconnects = 0;
   #flushPending = false;
   #draining = false;
   #ended = false;
-  #got = 0;
+  #receivedCount = 0;
   #sinceAck = { frames: 0, bytes: 0 };
-  #heardAt = 0;
+  #lastReceivedAt = 0;
   #offlineMs = 0;
   #reconnectMs = RECONNECT_MS.first;
   /** The last message logged, so that an outage produces only one line. */
-  #problem: string | undefined;
+  #lastLogged: string | undefined;
   #timers: {
     heartbeat?: NodeJS.Timeout;
     reconnect?: NodeJS.Timeout;
@@ -95,17 +95,17 @@ export class Link {
     this.#timers.heartbeat = setInterval(() => this.#heartbeat(), ACK_EVERY.ms);
   }
 
-  checked(frame: string): string {
+  checkFrameSize(frame: string): string {
     return checkSize("The data, written as JSON,", frame, this.sizes.frameBytesMax);
   }
 
   send(frame: string): void {
-    this.#outbox.push(this.checked(frame));
+    this.#outbox.push(this.checkFrameSize(frame));
     this.#flushSoon();
   }
 
-  room(): Promise<void> {
-    return this.#outbox.room();
+  waitForCapacity(): Promise<void> {
+    return this.#outbox.waitForCapacity();
   }
 
   /** Asks Muster to stop all instances and then close the link. */
@@ -141,8 +141,8 @@ export class Link {
 
   readonly #flush = (): void => {
     this.#flushPending = false;
-    if (!this.#welcomed || this.#socket?.readyState !== WebSocket.OPEN) return;
-    const frames = this.#owesAck() ? [this.#takeAck()] : [];
+    if (!this.#isWelcomed || this.#socket?.readyState !== WebSocket.OPEN) return;
+    const frames = this.#isAckDue() ? [this.#takeAck()] : [];
     for (let frame = this.#outbox.take(); frame !== undefined; frame = this.#outbox.take()) frames.push(frame);
 
     if (!this.#tcp) return frames.forEach((frame) => this.#socket?.send(frame));
@@ -157,7 +157,8 @@ export class Link {
       .current()
       .then(
         (key) => disconnects === this.#disconnects && this.#connectWith(key),
-        (error) => disconnects === this.#disconnects && this.#giveUp(`the \`key\` function failed: ${String(error)}`),
+        (error) =>
+          disconnects === this.#disconnects && this.#abandonSession(`the \`key\` function failed: ${String(error)}`),
       )
       .catch((error: Error) => this.end(error));
   }
@@ -172,112 +173,118 @@ export class Link {
     });
 
     this.#socket = socket;
-    this.#heardAt = performance.now();
+    this.#lastReceivedAt = performance.now();
 
     let failure: string | undefined;
     // Bun has its own implementation of `ws`, which does not expose the TCP socket.
     if (!process.versions.bun) socket.on("upgrade", (response) => (this.#tcp = response.socket));
     socket.on("open", () => {
       // Any bytes count as a sign of life, because one frame may take a long time on a slow connection.
-      this.#tcp?.on("data", () => (this.#heardAt = performance.now()));
+      this.#tcp?.on("data", () => (this.#lastReceivedAt = performance.now()));
       socket.send(
-        json({ t: "hello", ...hello, ...(this.#session !== undefined && { resume: this.#session, got: this.#got }) }),
+        json({
+          t: "hello",
+          ...hello,
+          ...(this.#session !== undefined && { resume: this.#session, got: this.#receivedCount }),
+        }),
       );
     });
 
     socket.on("message", (data: Buffer) => {
-      if (!this.#tcp) this.#heardAt = performance.now();
+      if (!this.#tcp) this.#lastReceivedAt = performance.now();
       if (socket === this.#socket) this.#receive(data);
     });
 
     socket.on("unexpected-response", (_request, response) => {
-      void describeRefusal(response).then((why) => {
+      void describeRejection(response).then((why) => {
         failure = why;
-        if (response.statusCode === 401 || response.statusCode === 403) this.#keyRefused(why);
+        if (response.statusCode === 401 || response.statusCode === 403) this.#onKeyRejected(why);
         socket.terminate();
       });
     });
 
     socket.on("error", (error: NodeJS.ErrnoException) => (failure ??= error.message || error.code));
     socket.on("close", (code, reason) => {
-      if (socket === this.#socket) this.#cut(code, failure ?? `${code} ${reason.toString()}`.trim());
+      if (socket === this.#socket) this.#onClosed(code, failure ?? `${code} ${reason.toString()}`.trim());
     });
   }
 
   #receive(data: Buffer): void {
-    const frame = JSON.parse(data.toString()) as Incoming;
+    const frame = JSON.parse(data.toString()) as IncomingFrame;
     if (frame.t === "welcome") return this.#welcome(frame);
     if (frame.t === "ack") {
       this.#outbox.acknowledge(frame.got);
       return this.#flushSoon();
     }
 
-    this.#got += 1;
+    this.#receivedCount += 1;
     this.#sinceAck.frames += 1;
     this.#sinceAck.bytes += data.length;
-    if (this.#owesAck()) this.#flushSoon();
+    if (this.#isAckDue()) this.#flushSoon();
     this.#options.onFrame(frame);
   }
 
   #welcome(welcome: Frame<"welcome">): void {
     const { session, resumed, got } = welcome;
     if (this.#options.needsTunnels && !welcome.tunnels) {
-      return this.#refused("Durable Objects are unavailable until every node is upgraded");
+      return this.#endAsRejected("Durable Objects are unavailable until every node is upgraded");
     }
 
     this.sizes = sizesOf(welcome);
     if (!resumed && this.#session !== undefined) this.#loseSession();
     if (this.#ended) return;
 
-    this.#stopGivingUp();
+    this.#cancelResumeTimeout();
     this.#session = session;
-    this.#welcomed = true;
-    this.#wasRefused = false;
+    this.#isWelcomed = true;
+    this.#wasKeyRejected = false;
     this.#reconnectMs = RECONNECT_MS.first;
 
     this.#outbox.acknowledge(got);
     this.#outbox.rewind();
     this.#flushSoon();
 
-    if (this.#problem !== undefined) this.#log("connected to Muster");
-    this.#problem = undefined;
+    if (this.#lastLogged !== undefined) this.#log("connected to Muster");
+    this.#lastLogged = undefined;
     this.#ready.resolve();
   }
 
-  #owesAck(): boolean {
+  #isAckDue(): boolean {
     return this.#sinceAck.frames >= ACK_EVERY.frames || this.#sinceAck.bytes >= ACK_EVERY.bytes;
   }
 
   #takeAck(): string {
     this.#sinceAck = { frames: 0, bytes: 0 };
-    return `{"t":"ack","got":${this.#got}}`;
+    return `{"t":"ack","got":${this.#receivedCount}}`;
   }
 
   #heartbeat(): void {
     this.#offlineMs = this.#session === undefined && !this.#outbox.isEmpty ? this.#offlineMs + ACK_EVERY.ms : 0;
     if (this.#offlineMs >= OFFLINE_MAX_MS) this.#loseSession();
-    if (this.#socket && performance.now() - this.#heardAt > SILENCE_MAX_MS) {
-      this.#giveUp("the server stopped responding");
-    } else if (this.#welcomed) {
+    if (this.#socket && performance.now() - this.#lastReceivedAt > SILENCE_MAX_MS) {
+      this.#abandonSession("the server stopped responding");
+    } else if (this.#isWelcomed) {
       this.#socket?.send(this.#takeAck());
     }
   }
 
-  #cut(code: number, why: string): void {
-    if (code === CLOSE.foreignClass || (code === CLOSE.protocolError && !this.#welcomed)) return this.#refused(why);
+  #onClosed(code: number, why: string): void {
+    if (code === CLOSE.foreignClass || (code === CLOSE.protocolError && !this.#isWelcomed)) {
+      return this.#endAsRejected(why);
+    }
     if (code === CLOSE.normal && this.#draining) return this.end();
-    if (code === CLOSE.protocolError || this.#session === undefined) return this.#giveUp(why);
-    this.#timers.giveUp ??= setTimeout(() => this.#giveUp(why), RESUME_WITHIN_MS);
+    if (code === CLOSE.protocolError || this.#session === undefined) return this.#abandonSession(why);
+    this.#timers.giveUp ??= setTimeout(() => this.#abandonSession(why), RESUME_WITHIN_MS);
     this.#reconnect(RECONNECT_MS.resuming);
   }
 
   /** A key that comes from a function may have expired, so only the second rejection in a row is final. */
-  #keyRefused(why: string): void {
-    if (this.#wasRefused || !this.#options.key.isRenewable) this.#refused(why);
-    this.#wasRefused = true;
+  #onKeyRejected(why: string): void {
+    if (this.#wasKeyRejected || !this.#options.key.isRenewable) this.#endAsRejected(why);
+    this.#wasKeyRejected = true;
   }
 
-  #refused(why: string): void {
+  #endAsRejected(why: string): void {
     this.end(new Refused(`Muster rejected this host: ${why}`));
   }
 
@@ -285,14 +292,14 @@ export class Link {
    * Ends the session and reconnects. A connection in progress is dropped too, because it may be trying to resume this
    * session.
    */
-  #giveUp(why: string): void {
+  #abandonSession(why: string): void {
     this.#log(`no connection to ${this.#options.url} (${why}); trying again`);
     this.#reconnect(this.#reconnectMs * (0.5 + Math.random() / 2));
     this.#reconnectMs = Math.min(this.#reconnectMs * 2, RECONNECT_MS.max);
     if (this.#session !== undefined) this.#loseSession();
   }
 
-  #stopGivingUp(): void {
+  #cancelResumeTimeout(): void {
     clearTimeout(this.#timers.giveUp);
     this.#timers.giveUp = undefined;
   }
@@ -307,22 +314,22 @@ export class Link {
     this.#disconnects += 1;
     this.#socket?.terminate();
     this.#socket = undefined;
-    this.#welcomed = false;
+    this.#isWelcomed = false;
   }
 
   #loseSession(): void {
-    this.#stopGivingUp();
+    this.#cancelResumeTimeout();
     this.#session = undefined;
-    this.#got = 0;
+    this.#receivedCount = 0;
     // This must precede the new outbox, so that nothing that the ending instances send reaches the next session.
     this.#options.onLost();
     this.#outbox.wakeWriters();
-    this.#outbox = new Outbox();
+    this.#outbox = new FrameBuffer();
     if (this.#draining) this.end();
   }
 
   #log(problem: string): void {
-    if (problem !== this.#problem) console.error(`muster-agents: ${problem}`);
-    this.#problem = problem;
+    if (problem !== this.#lastLogged) console.error(`muster-agents: ${problem}`);
+    this.#lastLogged = problem;
   }
 }

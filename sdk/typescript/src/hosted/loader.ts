@@ -61,9 +61,9 @@ export function installLoader(): void {
 }
 
 export const resolve: ResolveHook = (specifier, context, next) => {
-  const own = OWN_MODULES.get(specifier);
+  const ownModule = OWN_MODULES.get(specifier);
   if (!isImport(context)) return next(specifier, context);
-  if (own) return next(new URL(own, import.meta.url).href, context);
+  if (ownModule) return next(new URL(ownModule, import.meta.url).href, context);
 
   const { parentURL } = context;
   const retry = (error: unknown) => {

@@ -9,12 +9,12 @@ import { checkSize, opaqueJson } from "./encoding.js";
 import type { Frame, TaskRecord } from "./frames.js";
 import type { Instance } from "./instance.js";
 import type { Reply } from "./reply.js";
-import { awaitRecords, TaskTransport } from "./task-transport.js";
+import { awaitRecordSupport, TaskTransport } from "./task-transport.js";
 import { Attempt } from "../worker/attempt.js";
 import { Fatal } from "../worker/errors.js";
 import type { RecordPage } from "../worker/outcomes.js";
 import { supervise } from "../worker/supervisor.js";
-import { outputOf, taskOf, type WorkerTask } from "../worker/task.js";
+import { outputOf, createWorkerTask, type WorkerTask } from "../worker/task.js";
 import type { Claim } from "../worker/transport.js";
 
 const CHUNK_BYTES_MAX = 64 * 1024;
@@ -61,14 +61,14 @@ function sendChunk(attempt: Attempt, content: string, { kind, metadata }: ChunkO
 /**
  * Fetches the saved progress of a task. A worker gets this with its claim, but a hosted agent receives only the task.
  */
-async function readSaved(
+async function readSavedProgress(
   instance: Instance,
   id: string,
 ): Promise<Pick<Claim, "checkpoint" | "records" | "recordsError"> & Pick<TaskView, "charged">> {
   const api = instance.services.api();
   try {
     const { checkpoint, charged = "0" } = await api.request<Claim & TaskView>("GET", pathOf("tasks", id));
-    await awaitRecords(api, id);
+    await awaitRecordSupport(api, id);
     return { checkpoint, charged, records: await api.request<RecordPage>("GET", `${pathOf("tasks", id)}/records`) };
   } catch (error) {
     if (error instanceof Unavailable) throw error;
@@ -100,14 +100,14 @@ export async function handleTask(
 ): Promise<void> {
   if (!instance.agent.onTask) throw new Error("This agent does not accept tasks, because it does not implement onTask");
   // A task that is sent directly to this agent has no claim, so its `attempt` refers to an earlier run.
-  const isNamed = record.audience === "provider";
-  const mayHaveProgress = again || (isNamed && record.attempt) || record.retry_of;
-  const saved = mayHaveProgress ? await readSaved(instance, record.id) : {};
+  const isDirect = record.audience === "provider";
+  const mayHaveProgress = again || (isDirect && record.attempt) || record.retry_of;
+  const saved = mayHaveProgress ? await readSavedProgress(instance, record.id) : {};
 
   const claim = {
     // A redelivered event may have an outdated `charged`, so the value that was fetched with the records is preferred.
     task: { ...record, ...(saved.charged && { charged: saved.charged }) },
-    attempt: isNamed ? undefined : record.attempt,
+    attempt: isDirect ? undefined : record.attempt,
     ...saved,
     last_seq: (saved.checkpoint ?? saved.records?.records.some(({ attempt }) => attempt)) ? 1 : 0,
   };
@@ -116,21 +116,21 @@ export async function handleTask(
   const attempt = new Attempt(transport, claim);
   attempt.isDraining = instance.isStopping;
 
-  const members = taskOf(attempt);
+  const workerTask = createWorkerTask(attempt);
   const task: Task = {
-    ...members,
+    ...workerTask,
     ...record,
     // The REST fields of a scheduled task include `schedule`, which must not replace the method. Its value is in
     // `scheduledBy`.
-    schedule: members.schedule,
-    outcome: members.outcome,
+    schedule: workerTask.schedule,
+    outcome: workerTask.outcome,
     get stopReason() {
       return attempt.stopReason;
     },
     again,
     send: ((first: string, second?: string | ChunkOptions, payload?: unknown) =>
       typeof second === "string"
-        ? members.send(first, second, payload)
+        ? workerTask.send(first, second, payload)
         : sendChunk(attempt, first, second)) as Task["send"],
   };
 

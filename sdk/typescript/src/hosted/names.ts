@@ -4,7 +4,7 @@
  * Converts a class name to its form in URLs, such as `ChatAgent` to `chat-agent`. It must match the rule that clients
  * use.
  */
-export function kebab(name: string): string {
+export function toKebabCase(name: string): string {
   if (name === name.toUpperCase() && name !== name.toLowerCase()) return name.toLowerCase().replaceAll("_", "-");
   const dashed = name.replaceAll(/[A-Z]/g, (letter) => `-${letter.toLowerCase()}`);
   return dashed.replace(/^-/, "").replaceAll("_", "-").replace(/-$/, "");

@@ -5,41 +5,41 @@ import { Deferred } from "../deferred.js";
 /** The maximum number of unacknowledged characters. Further frames wait for an acknowledgement. */
 const IN_FLIGHT_MAX = 4 * 1024 * 1024;
 
-export class Outbox {
+export class FrameBuffer {
   readonly #frames: string[] = [];
   /** The index of the first unacknowledged frame. */
   #head = 0;
   /** The index of the first unsent frame. */
   #next = 0;
   #acknowledged = 0;
-  #inFlight = 0;
-  #length = 0;
-  #room: Deferred | undefined;
+  #inFlightChars = 0;
+  #bufferedChars = 0;
+  #capacity: Deferred | undefined;
 
   get isEmpty(): boolean {
-    return this.#length === 0;
+    return this.#bufferedChars === 0;
   }
 
   push(frame: string): void {
     this.#frames.push(frame);
-    this.#length += frame.length;
+    this.#bufferedChars += frame.length;
   }
 
   /** The next frame to send, if one may be sent. */
   take(): string | undefined {
-    if (this.#next === this.#frames.length || this.#inFlight >= IN_FLIGHT_MAX) return undefined;
+    if (this.#next === this.#frames.length || this.#inFlightChars >= IN_FLIGHT_MAX) return undefined;
     const frame = this.#frames[this.#next]!;
     this.#next += 1;
-    this.#inFlight += frame.length;
+    this.#inFlightChars += frame.length;
     return frame;
   }
 
-  acknowledge(got: number): void {
-    for (; this.#acknowledged < got && this.#head < this.#next; this.#acknowledged += 1) {
+  acknowledge(receivedCount: number): void {
+    for (; this.#acknowledged < receivedCount && this.#head < this.#next; this.#acknowledged += 1) {
       const { length } = this.#frames[this.#head]!;
       this.#head += 1;
-      this.#inFlight -= length;
-      this.#length -= length;
+      this.#inFlightChars -= length;
+      this.#bufferedChars -= length;
     }
 
     // The array is compacted only occasionally. Otherwise every acknowledgement would move a long backlog.
@@ -49,24 +49,24 @@ export class Outbox {
       this.#head = 0;
     }
 
-    if (this.#length < IN_FLIGHT_MAX) this.wakeWriters();
+    if (this.#bufferedChars < IN_FLIGHT_MAX) this.wakeWriters();
   }
 
   /** Makes all unacknowledged frames be sent again. */
   rewind(): void {
     this.#next = this.#head;
-    this.#inFlight = 0;
+    this.#inFlightChars = 0;
   }
 
   /** Resolves when the backlog is small. */
-  room(): Promise<void> {
-    if (this.#length < IN_FLIGHT_MAX) return Promise.resolve();
-    this.#room ??= new Deferred();
-    return this.#room.promise;
+  waitForCapacity(): Promise<void> {
+    if (this.#bufferedChars < IN_FLIGHT_MAX) return Promise.resolve();
+    this.#capacity ??= new Deferred();
+    return this.#capacity.promise;
   }
 
   wakeWriters(): void {
-    this.#room?.resolve();
-    this.#room = undefined;
+    this.#capacity?.resolve();
+    this.#capacity = undefined;
   }
 }

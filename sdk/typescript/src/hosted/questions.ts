@@ -21,40 +21,44 @@ export class AskError extends Error {
   }
 }
 
-export type Question = { what: string } & Record<string, unknown>;
+export type ServerRequest = { what: string } & Record<string, unknown>;
 
-export class Questions {
+export class ServerRequests {
   readonly #link: Link;
-  readonly #open = new Map<number, { answer: Deferred<unknown>; i: number | undefined }>();
-  #count = 0;
+  readonly #pending = new Map<number, { answer: Deferred<unknown>; i: number | undefined }>();
+  #lastNumber = 0;
 
   constructor(link: Link) {
     this.#link = link;
   }
 
-  async ask(question: Question, i?: number, send = (frame: string) => this.#link.send(frame)): Promise<unknown> {
+  async ask(
+    request: ServerRequest,
+    runNumber?: number,
+    send = (frame: string) => this.#link.send(frame),
+  ): Promise<unknown> {
     if (this.#link.ended) throw new AskError("The host is closed", false);
-    this.#count += 1;
-    const q = this.#count;
-    send(json({ t: "ask", q, i, ...question }));
-    const answer = new Deferred<unknown>();
-    this.#open.set(q, { answer, i });
-    return answer.promise;
+    this.#lastNumber += 1;
+    const requestNumber = this.#lastNumber;
+    send(json({ t: "ask", q: requestNumber, i: runNumber, ...request }));
+    const response = new Deferred<unknown>();
+    this.#pending.set(requestNumber, { answer: response, i: runNumber });
+    return response.promise;
   }
 
-  answer({ q, value, error, retry = false }: Frame<"answer">): void {
-    const open = this.#open.get(q);
-    this.#open.delete(q);
-    if (error === undefined) open?.answer.resolve(value);
-    else open?.answer.reject(new AskError(error, retry));
+  onResponse({ q: requestNumber, value, error, retry = false }: Frame<"answer">): void {
+    const pending = this.#pending.get(requestNumber);
+    this.#pending.delete(requestNumber);
+    if (error === undefined) pending?.answer.resolve(value);
+    else pending?.answer.reject(new AskError(error, retry));
   }
 
   /**
    * Rejects the open requests of one running instance. With `undefined`, it rejects those made outside any instance.
    */
-  abandon(i: number | undefined, error: string): void {
-    for (const [q, open] of this.#open) {
-      if (open.i === i) this.answer({ t: "answer", q, error, retry: true });
+  abandon(runNumber: number | undefined, error: string): void {
+    for (const [requestNumber, pending] of this.#pending) {
+      if (pending.i === runNumber) this.onResponse({ t: "answer", q: requestNumber, error, retry: true });
     }
   }
 }

@@ -4,12 +4,12 @@ import { randomUUID } from "node:crypto";
 import { setImmediate as nextImmediate } from "node:timers/promises";
 import { asJson, cloneOf, unwrapResult } from "./call-values.js";
 import type { StreamingResponse } from "./calls.js";
-import { scopes } from "./context.js";
+import { eventContexts } from "./context.js";
 import { decodeBytes } from "./encoding.js";
-import type { Content, HeaderList } from "./frames.js";
+import type { FrameContent, HeaderList } from "./frames.js";
 import { STATUSES_WITHOUT_BODY, toHeaders } from "./http.js";
-import { AgentId, kebab } from "./names.js";
-import { AskError, type Question, type Questions } from "./questions.js";
+import { AgentId, toKebabCase } from "./names.js";
+import { AskError, type ServerRequest, type ServerRequests } from "./questions.js";
 import { retry, type RetryOptions } from "./retry.js";
 
 /**
@@ -60,13 +60,13 @@ export interface StubOptions {
 
 /** Provides access to the instances of one class. */
 export class Namespace<T = Untyped> {
-  readonly #questions: Questions;
+  readonly #requests: ServerRequests;
   readonly #class: string;
 
   /** @internal */
-  constructor(questions: Questions, className: string) {
-    this.#questions = questions;
-    this.#class = kebab(className);
+  constructor(requests: ServerRequests, className: string) {
+    this.#requests = requests;
+    this.#class = toKebabCase(className);
   }
 
   /** Returns the id of the instance with this name. */
@@ -91,7 +91,7 @@ export class Namespace<T = Untyped> {
    * you call one of its methods. To load the instance immediately, use `getAgentByName`.
    */
   getByName(name: string, { props }: StubOptions = {}): Stub<T> {
-    const ask = (question: Question) => this.ask({ name, props, ...question });
+    const ask = (serverRequest: ServerRequest) => this.ask({ name, props, ...serverRequest });
     const local = {
       name,
       id: new AgentId(name),
@@ -113,21 +113,25 @@ export class Namespace<T = Untyped> {
   }
 
   /** @internal */
-  ask(question: Question): Promise<unknown> {
-    const scope = scopes.getStore();
-    const asker = scope?.instance.services.questions === this.#questions ? scope.instance : this.#questions;
+  ask(serverRequest: ServerRequest): Promise<unknown> {
+    const scope = eventContexts.getStore();
+    const sender = scope?.instance.services.requests === this.#requests ? scope.instance : this.#requests;
     // Each response gets its own tick of the event loop, as events do.
-    return asker.ask({ ...question, class: this.#class, level: (scope?.level ?? 0) + 1 }).finally(nextImmediate);
+    return sender.ask({ ...serverRequest, class: this.#class, level: (scope?.level ?? 0) + 1 }).finally(nextImmediate);
   }
 }
 
-async function call(method: string, args: unknown[], ask: (question: Question) => Promise<unknown>): Promise<unknown> {
+async function call(
+  method: string,
+  args: unknown[],
+  ask: (serverRequest: ServerRequest) => Promise<unknown>,
+): Promise<unknown> {
   const cloning = cloneOf(args);
   const clone = typeof cloning === "string" ? cloning : await cloning;
   return unwrapResult(await ask({ what: "call", method, args: clone ? asJson(args) : args, clone }));
 }
 
-async function forward(request: Request, ask: (question: Question) => Promise<unknown>): Promise<Response> {
+async function forward(request: Request, ask: (serverRequest: ServerRequest) => Promise<unknown>): Promise<Response> {
   if (request.headers.has("upgrade")) {
     throw new TypeError(
       "fetch() on a remote agent cannot forward a WebSocket upgrade request. Connect the WebSocket client " +
@@ -136,35 +140,41 @@ async function forward(request: Request, ask: (question: Question) => Promise<un
   }
 
   const b64 = Buffer.from(await request.arrayBuffer()).toString("base64");
-  const question = { what: "request", method: request.method, url: request.url, headers: [...request.headers], b64 };
-  const answer = (await ask(question)) as { status: number; headers: HeaderList } & Content;
-  return new Response(STATUSES_WITHOUT_BODY.includes(answer.status) ? null : decodeBytes(answer), {
-    status: answer.status,
-    headers: toHeaders(answer.headers),
+  const serverRequest = {
+    what: "request",
+    method: request.method,
+    url: request.url,
+    headers: [...request.headers],
+    b64,
+  };
+  const response = (await ask(serverRequest)) as { status: number; headers: HeaderList } & FrameContent;
+  return new Response(STATUSES_WITHOUT_BODY.includes(response.status) ? null : decodeBytes(response), {
+    status: response.status,
+    headers: toHeaders(response.headers),
   });
 }
 
-let defaultQuestions: Questions | undefined;
+let defaultRequests: ServerRequests | undefined;
 
 /**
  * Sets the host to use when code outside any instance names a class by a string. The most recently created host wins.
  */
-export function setDefaultQuestions(questions: Questions): void {
-  defaultQuestions = questions;
+export function setDefaultRequests(requests: ServerRequests): void {
+  defaultRequests = requests;
 }
 
-function namespaceOf<T>(given: Namespace<T> | string): Namespace<T> {
-  if (given instanceof Namespace) return given;
-  if (typeof given !== "string") {
+function namespaceOf<T>(agentClass: Namespace<T> | string): Namespace<T> {
+  if (agentClass instanceof Namespace) return agentClass;
+  if (typeof agentClass !== "string") {
     throw new TypeError(
       "The agent class passed to getAgentByName() is not in env. If the class runs on another host, pass its " +
         'name as a string, as in getAgentByName("Room", "lobby")',
     );
   }
 
-  const questions = scopes.getStore()?.instance.services.questions ?? defaultQuestions;
-  if (!questions) throw new Error("This process is not connected to Muster. Call host() first");
-  return new Namespace(questions, given);
+  const requests = eventContexts.getStore()?.instance.services.requests ?? defaultRequests;
+  if (!requests) throw new Error("This process is not connected to Muster. Call host() first");
+  return new Namespace(requests, agentClass);
 }
 
 /**

@@ -2,34 +2,34 @@
 
 import { Deferred } from "../deferred.js";
 import { errorText, opaqueJson } from "./encoding.js";
-import type { Run } from "./run.js";
+import type { InstanceRun } from "./run.js";
 
 /** The maximum number of bytes by which a response may be ahead of its reader. */
-const AHEAD_MAX = 2 * 1024 * 1024;
+const UNREAD_BYTES_MAX = 2 * 1024 * 1024;
 
-const valueField = (value: unknown, { sizes }: Run) =>
+const valueField = (value: unknown, { sizes }: InstanceRun) =>
   value === undefined ? "" : `,"value":${opaqueJson("The result", value, sizes.messageBytesMax)}`;
 
 export class Reply {
-  readonly #instance: Run;
-  readonly #n: number;
+  readonly #instance: InstanceRun;
+  readonly #eventNumber: number;
   /** Created on demand, because most events never use it, and it costs more than the rest of a call. */
   #controller: AbortController | undefined;
   #cancelled = false;
   #done = false;
-  #ahead = 0;
-  #taken: Deferred | undefined;
+  #unreadBytes = 0;
+  #acknowledgement: Deferred | undefined;
   #flushes = 0;
   #confirmedFlushes = 0;
 
   /** @param client The number of the client connection that caused the event. */
   constructor(
-    instance: Run,
-    n: number,
+    instance: InstanceRun,
+    eventNumber: number,
     readonly client: number | undefined,
   ) {
     this.#instance = instance;
-    this.#n = n;
+    this.#eventNumber = eventNumber;
   }
 
   /** Whether the reply has neither ended nor been cancelled. */
@@ -45,20 +45,20 @@ export class Reply {
   }
 
   part(fields: object): void {
-    if (this.isOpen) this.#instance.send("part", { n: this.#n, ...fields });
+    if (this.isOpen) this.#instance.send("part", { n: this.#eventNumber, ...fields });
   }
 
   partValue(value: unknown): void {
-    if (this.isOpen) this.#instance.sendFields("part", `"n":${this.#n}${valueField(value, this.#instance)}`);
+    if (this.isOpen) this.#instance.sendFields("part", `"n":${this.#eventNumber}${valueField(value, this.#instance)}`);
   }
 
   done(fields: object = {}): void {
-    if (!this.#done) this.#instance.send("done", { n: this.#n, ...fields });
+    if (!this.#done) this.#instance.send("done", { n: this.#eventNumber, ...fields });
     this.#done = true;
   }
 
   doneValue(value: unknown): void {
-    if (!this.#done) this.#instance.sendFields("done", `"n":${this.#n}${valueField(value, this.#instance)}`);
+    if (!this.#done) this.#instance.sendFields("done", `"n":${this.#eventNumber}${valueField(value, this.#instance)}`);
     this.#done = true;
   }
 
@@ -69,15 +69,15 @@ export class Reply {
   cancel(): void {
     this.#cancelled = true;
     this.#controller?.abort();
-    this.taken(0);
+    this.acknowledge(0);
   }
 
   // Handles Muster's report of how many bytes the reader has consumed. A report of zero bytes confirms a flush.
-  taken(bytes: number): void {
-    this.#ahead -= bytes;
+  acknowledge(bytes: number): void {
+    this.#unreadBytes -= bytes;
     if (bytes === 0) this.#confirmedFlushes += 1;
-    this.#taken?.resolve();
-    this.#taken = undefined;
+    this.#acknowledgement?.resolve();
+    this.#acknowledgement = undefined;
   }
 
   /** Resolves when Muster has stored the chunks of a task so far. */
@@ -89,14 +89,14 @@ export class Reply {
   }
 
   #nextAcknowledgement(): Promise<void> {
-    this.#taken ??= new Deferred();
-    return this.#taken.promise;
+    this.#acknowledgement ??= new Deferred();
+    return this.#acknowledgement.promise;
   }
 
   /** Counts bytes as sent, and resolves when both the reader and the connection to Muster can accept more. */
   async pace(bytes: number): Promise<void> {
-    this.#ahead += bytes;
-    while (this.#ahead >= AHEAD_MAX && this.isOpen) await this.#nextAcknowledgement();
-    await this.#instance.services.link.room();
+    this.#unreadBytes += bytes;
+    while (this.#unreadBytes >= UNREAD_BYTES_MAX && this.isOpen) await this.#nextAcknowledgement();
+    await this.#instance.services.link.waitForCapacity();
   }
 }

@@ -7,29 +7,29 @@ import { errorText, json } from "./encoding.js";
 import type { Frame, InstanceEvent, InstanceFrame, ListedConnection } from "./frames.js";
 import type { HostOptions } from "./host.js";
 import type { Link } from "./link.js";
-import { AskError, type Question, type Questions } from "./questions.js";
+import { AskError, type ServerRequest, type ServerRequests } from "./questions.js";
 import { Reply } from "./reply.js";
-import type { Sizes } from "./sizes.js";
+import type { SizeLimits } from "./sizes.js";
 import { Database, type Dialect } from "./sql/database.js";
 
 export const SLEEP_AFTER_MS = 30_000;
 
 /** The objects that all instances of a host share. */
-export interface Services {
+export interface HostServices {
   link: Link;
   /** Returns the REST client. It is created on demand, because most hosts need only the WebSocket connection. */
   api: () => Api;
-  questions: Questions;
+  requests: ServerRequests;
   env: object;
   options: HostOptions;
-  onEnded: (i: number) => void;
+  onEnded: (runNumber: number) => void;
 }
 
-export abstract class Run {
+export abstract class InstanceRun {
   readonly name: string;
   protected readonly replies = new Map<number, Reply>();
   readonly className: string;
-  readonly #i: number;
+  readonly #runNumber: number;
   readonly #dialect: Dialect;
   /** Set until all the instance's connections and database pages have arrived. */
   #loading: { start: Frame<"start">; missing: number } | undefined;
@@ -38,27 +38,27 @@ export abstract class Run {
    * Frames that wait until the changed database pages are sent, so that no client learns of a write that a crash could
    * undo.
    */
-  readonly #held: string[] = [];
+  readonly #bufferedFrames: string[] = [];
   #outputHolds = 0;
   #hasUnconfirmedPages = false;
   #syncing: Promise<unknown> | undefined;
   /** The number of running handlers and tracked promises, for which a stop has to wait. */
-  #busy = 0;
-  #keptAlive = 0;
+  #busyCount = 0;
+  #keepAliveCount = 0;
   /**
    * Any activity resets this to `undefined`. Only `checkIdle` reads the clock, so that messages do not pay for that.
    */
-  #quietSince: number | undefined;
+  #idleSince: number | undefined;
   #stopDeadline: NodeJS.Timeout | undefined;
   #ended = false;
   #hasLoggedLoss = false;
 
   constructor(
-    readonly services: Services,
+    readonly services: HostServices,
     start: Frame<"start">,
     dialect: Dialect,
   ) {
-    this.#i = start.i;
+    this.#runNumber = start.i;
     this.className = start.class;
     this.#dialect = dialect;
     this.name = start.name;
@@ -72,13 +72,13 @@ export abstract class Run {
   protected abstract onEnded(message: string): void;
 
   /** Called before the `stopped` frame, as the last chance to send something. */
-  protected beforeStopped(_isCutShort: boolean): void {}
+  protected beforeStopped(_isAbortingWork: boolean): void {}
 
-  protected cancel(n: number): void {
-    this.replies.get(n)?.cancel();
+  protected cancel(eventNumber: number): void {
+    this.replies.get(eventNumber)?.cancel();
   }
 
-  get sizes(): Sizes {
+  get sizes(): SizeLimits {
     return this.services.link.sizes;
   }
 
@@ -87,7 +87,7 @@ export abstract class Run {
   }
 
   protected get isBusy(): boolean {
-    return this.#busy > 0;
+    return this.#busyCount > 0;
   }
 
   /** False once the instance can no longer store anything. */
@@ -115,7 +115,7 @@ export abstract class Run {
       case "cancel":
         return this.cancel(frame.n);
       case "taken":
-        return this.replies.get(frame.n)?.taken(frame.bytes);
+        return this.replies.get(frame.n)?.acknowledge(frame.bytes);
       case "stop":
         return this.#stop(frame.ms);
       default:
@@ -149,7 +149,7 @@ export abstract class Run {
   }
 
   /** Runs `work` for an event, and ends the event's reply when it has settled. */
-  protected async answer(event: InstanceEvent, work: (reply: Reply) => unknown): Promise<void> {
+  protected async replyTo(event: InstanceEvent, work: (reply: Reply) => unknown): Promise<void> {
     const reply = new Reply(this, event.n, "c" in event ? event.c : undefined);
     this.replies.set(event.n, reply);
     this.enter();
@@ -166,12 +166,12 @@ export abstract class Run {
   }
 
   send(type: string, fields: object): void {
-    if (!this.#ended) this.#emit(json({ t: type, i: this.#i, ...fields }));
+    if (!this.#ended) this.#emit(json({ t: type, i: this.#runNumber, ...fields }));
   }
 
   /** Like `send`, for fields that are already encoded as JSON. */
   sendFields(type: string, fields: string): void {
-    if (!this.#ended) this.#emit(`{"t":"${type}","i":${this.#i},${fields}}`);
+    if (!this.#ended) this.#emit(`{"t":"${type}","i":${this.#runNumber},${fields}}`);
     else if (type === "send" || type === "state") this.#logLoss();
   }
 
@@ -187,9 +187,12 @@ export abstract class Run {
   }
 
   readonly #emit = (frame: string): void => {
-    this.#quietSince = undefined;
-    if (this.#hasUnsentPages || this.#held.length > 0) this.#held.push(this.services.link.checked(frame));
-    else this.services.link.send(frame);
+    this.#idleSince = undefined;
+    if (this.#hasUnsentPages || this.#bufferedFrames.length > 0) {
+      this.#bufferedFrames.push(this.services.link.checkFrameSize(frame));
+    } else {
+      this.services.link.send(frame);
+    }
   };
 
   get #hasUnsentPages(): boolean {
@@ -200,11 +203,13 @@ export abstract class Run {
     if (this.#ended || this.#outputHolds > 0) return;
     const { link } = this.services;
     if (this.#database?.file.isChanged) {
-      for (const fields of this.#database.file.takeFrames()) link.send(`{"t":"pages","i":${this.#i},${fields}}`);
+      for (const fields of this.#database.file.takeFrames()) {
+        link.send(`{"t":"pages","i":${this.#runNumber},${fields}}`);
+      }
       this.#hasUnconfirmedPages = true;
-      this.#quietSince = undefined;
+      this.#idleSince = undefined;
     }
-    for (const frame of this.#held.splice(0)) link.send(frame);
+    for (const frame of this.#bufferedFrames.splice(0)) link.send(frame);
   }
 
   /**
@@ -232,18 +237,18 @@ export abstract class Run {
   }
 
   /** Sends a request to Muster. With `skipsQueue`, it goes out before database changes that have not been sent yet. */
-  ask(question: Question, overtakes = false): Promise<unknown> {
+  ask(request: ServerRequest, skipsQueue = false): Promise<unknown> {
     if (this.#ended) return Promise.reject(new AskError("The agent has stopped", true));
-    return this.track(this.services.questions.ask(question, this.#i, overtakes ? undefined : this.#emit));
+    return this.track(this.services.requests.ask(request, this.#runNumber, skipsQueue ? undefined : this.#emit));
   }
 
   enter(): void {
-    this.#busy += 1;
+    this.#busyCount += 1;
   }
 
   leave(): void {
-    this.#busy -= 1;
-    this.#quietSince = undefined;
+    this.#busyCount -= 1;
+    this.#idleSince = undefined;
     if (this.#stopDeadline) this.#stopIfDone();
   }
 
@@ -259,21 +264,21 @@ export abstract class Run {
   /** Keeps an idle instance in memory until the returned function is called. It does not delay the host's shutdown. */
   keepAlive(): () => void {
     let released = false;
-    this.#keptAlive += 1;
+    this.#keepAliveCount += 1;
     return () => {
-      if (!released) this.#keptAlive -= 1;
+      if (!released) this.#keepAliveCount -= 1;
       released = true;
     };
   }
 
   checkIdle(now: number): void {
-    if (this.#busy > 0 || this.#keptAlive > 0 || this.#loading) {
-      this.#quietSince = undefined;
+    if (this.#busyCount > 0 || this.#keepAliveCount > 0 || this.#loading) {
+      this.#idleSince = undefined;
       return;
     }
 
-    this.#quietSince ??= now;
-    if (now - this.#quietSince >= this.sleepAfterMs) this.send("idle", {});
+    this.#idleSince ??= now;
+    if (now - this.#idleSince >= this.sleepAfterMs) this.send("idle", {});
   }
 
   log(error: unknown): void {
@@ -281,21 +286,21 @@ export abstract class Run {
   }
 
   #stop(withinMs: number): void {
-    if (this.#loading || withinMs === 0) return this.#stopped();
-    this.#stopDeadline ??= setTimeout(() => this.#stopped(), withinMs);
+    if (this.#loading || withinMs === 0) return this.#reportStopped();
+    this.#stopDeadline ??= setTimeout(() => this.#reportStopped(), withinMs);
     this.#stopIfDone();
   }
 
   /** Checks one tick later, because code that awaited the last piece of work may start more. */
   #stopIfDone(): void {
     setImmediate(() => {
-      if (this.#busy === 0) this.#stopped();
+      if (this.#busyCount === 0) this.#reportStopped();
     });
   }
 
-  #stopped(isCutShort = this.#busy > 0): void {
+  #reportStopped(isAbortingWork = this.#busyCount > 0): void {
     if (this.#ended) return;
-    this.beforeStopped(isCutShort);
+    this.beforeStopped(isAbortingWork);
     this.send("stopped", {});
     this.#flush();
     this.end("Muster stopped the instance");
@@ -306,7 +311,7 @@ export abstract class Run {
    * database must be closed.
    */
   protected discardUnsentChanges(): void {
-    if (this.#database?.file.discardChanges() && this.#held.length > 0) {
+    if (this.#database?.file.discardChanges() && this.#bufferedFrames.length > 0) {
       this.fail("The instance was reset, so its uncommitted storage writes and unsent messages were discarded.");
     }
   }
@@ -315,23 +320,23 @@ export abstract class Run {
   fail(error: unknown): void {
     this.log(error);
     this.#database?.file.takeChanges();
-    this.#held.length = 0;
+    this.#bufferedFrames.length = 0;
     this.#outputHolds = 0;
-    this.#stopped(true);
+    this.#reportStopped(true);
   }
 
   /** Ends the run. Nothing that the instance's code does afterwards reaches Muster. */
-  end(why: string): void {
+  end(reason: string): void {
     if (this.#ended) return;
     this.#ended = true;
     clearTimeout(this.#stopDeadline);
     this.#database?.close();
     this.#database = undefined;
 
-    this.services.onEnded(this.#i);
-    const message = `The agent has stopped: ${why}`;
-    this.services.questions.abandon(this.#i, message);
+    this.services.onEnded(this.#runNumber);
+    const message = `The agent has stopped: ${reason}`;
+    this.services.requests.abandon(this.#runNumber, message);
     this.onEnded(message);
-    for (const n of this.replies.keys()) this.cancel(n);
+    for (const eventNumber of this.replies.keys()) this.cancel(eventNumber);
   }
 }

@@ -2,9 +2,9 @@
 // request that can be rejected.
 
 import type { Connection } from "./connection.js";
-import { scopes } from "./context.js";
+import { eventContexts } from "./context.js";
 import type { Instance } from "./instance.js";
-import { keepShared } from "./kept-values.js";
+import { encodeSharedState } from "./kept-values.js";
 import type { Reply } from "./reply.js";
 
 const READONLY = "Connection is readonly";
@@ -34,7 +34,7 @@ export class SharedState {
     if (initialState === undefined) return;
 
     const { className, sizes } = this.#instance;
-    const { text, value, problem } = keepShared(initialState, sizes.messageBytesMax);
+    const { text, value, problem } = encodeSharedState(initialState, sizes.messageBytesMax);
 
     // This is only a warning, because an error would be thrown on every read of the state.
     if (problem && !warnedClasses.has(className)) {
@@ -45,7 +45,7 @@ export class SharedState {
   }
 
   set(value: unknown): void {
-    const scope = scopes.getStore();
+    const scope = eventContexts.getStore();
     if (scope?.forClient && scope.connection?.readonly) throw new Error(READONLY);
     this.#change(value, "server");
   }
@@ -67,9 +67,9 @@ export class SharedState {
     // A validator that is declared `async` would otherwise accept every change.
     if (verdict instanceof Promise) throw new TypeError("validateStateChange must be synchronous");
 
-    const kept = keepShared(value, this.#instance.sizes.messageBytesMax);
-    if (kept.problem) throw new TypeError(kept.problem);
-    this.#store(kept.text, kept.value, source);
+    const encoded = encodeSharedState(value, this.#instance.sizes.messageBytesMax);
+    if (encoded.problem) throw new TypeError(encoded.problem);
+    this.#store(encoded.text, encoded.value, source);
     void this.#instance.track(this.#notify(this.#value, source));
   }
 

@@ -4,7 +4,7 @@ import type { Frame } from "./frames.js";
 
 const MIB = 1024 * 1024;
 
-export interface Sizes {
+export interface SizeLimits {
   frameBytesMax: number;
   /** This limit also applies to a state and to a call's result. */
   messageBytesMax: number;
@@ -12,7 +12,7 @@ export interface Sizes {
 }
 
 /** An older server does not send all limits, and uses these defaults. */
-export function sizesOf(welcome: Partial<Frame<"welcome">>): Sizes {
+export function sizesOf(welcome: Partial<Frame<"welcome">>): SizeLimits {
   return {
     frameBytesMax: welcome.frame_bytes_max ?? 4 * MIB,
     messageBytesMax: welcome.message_bytes_max ?? MIB,

@@ -1,7 +1,7 @@
 // Implements `ctx.storage`. Every method does its work synchronously, so no other event can run between a read and the
 // following write.
 
-import { isOwnClass, isPlain } from "./clone.js";
+import { isClassInstance, isPlain } from "./clone.js";
 import type { SqlBinding, SqlCursor, SqlRow } from "./sql/cursor.js";
 import type { Database } from "./sql/database.js";
 import { KeyValues, type ListOptions } from "./sql/key-values.js";
@@ -18,7 +18,7 @@ interface Sql {
 }
 
 /** `Promise.try`, which Node 20 lacks. */
-export const promised = <T>(work: () => T | PromiseLike<T>): Promise<T> => new Promise((resolve) => resolve(work()));
+export const promiseTry = <T>(work: () => T | PromiseLike<T>): Promise<T> => new Promise((resolve) => resolve(work()));
 
 /** The type of `this.ctx.storage`. It provides the SQL database and the key-value store of an instance. */
 export class Storage {
@@ -45,7 +45,7 @@ export class Storage {
   get<T = unknown>(key: string): Promise<T | undefined>;
   get<T = unknown>(keys: string[]): Promise<Map<string, T>>;
   get(keys: string | string[]): Promise<unknown> {
-    return promised(() => {
+    return promiseTry(() => {
       if (!Array.isArray(keys)) return this.kv.get(keys);
       const sorted = keys.map(String).sort((a, b) => Buffer.from(a).compare(Buffer.from(b)));
       return new Map(sorted.map((key) => [key, this.kv.get(key)] as const).filter(([, value]) => value !== undefined));
@@ -56,12 +56,12 @@ export class Storage {
   put(key: string, value: unknown): Promise<void>;
   put(entries: Record<string, unknown>): Promise<void>;
   put(key: string | Record<string, unknown>, value?: unknown): Promise<void> {
-    return promised(() => {
+    return promiseTry(() => {
       if (typeof key === "object") {
-        if (!isPlain(key) && !isOwnClass(key)) {
+        if (!isPlain(key) && !isClassInstance(key)) {
           throw new TypeError("Call put(key, value) with a string key, or call put() with an object of entries.");
         }
-        const entries = Object.entries(key).filter(([, given]) => given !== undefined);
+        const entries = Object.entries(key).filter(([, entryValue]) => entryValue !== undefined);
         return this.transactionSync(() => entries.forEach((entry) => this.kv.put(...entry)));
       }
       if (value === undefined) throw new TypeError("put() called with undefined value.");
@@ -75,18 +75,18 @@ export class Storage {
   delete(key: string): Promise<boolean>;
   delete(keys: string[]): Promise<number>;
   delete(keys: string | string[]): Promise<boolean | number> {
-    return promised(() =>
+    return promiseTry(() =>
       Array.isArray(keys) ? keys.filter((key) => this.kv.delete(key)).length : this.kv.delete(keys),
     );
   }
 
   /** Returns the keys and their values, sorted by the UTF-8 bytes of the keys. */
   list<T = unknown>(options?: ListOptions): Promise<Map<string, T>> {
-    return promised(() => new Map(this.kv.list<T>(options)));
+    return promiseTry(() => new Map(this.kv.list<T>(options)));
   }
 
   /** Deletes all keys and all tables. */
   deleteAll(): Promise<void> {
-    return promised(() => this.#database().clear());
+    return promiseTry(() => this.#database().clear());
   }
 }

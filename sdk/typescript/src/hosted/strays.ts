@@ -1,11 +1,11 @@
 // Contains uncaught exceptions, such as those from a timer's callback or an unawaited promise, so that one instance
 // cannot end all others.
 
-import { scopes } from "./context.js";
+import { eventContexts } from "./context.js";
 
 /** Node also reports unhandled rejections here. Both kinds arrive in the async context that they came from. */
 function onUncaught(error: unknown): void {
-  const instance = scopes.getStore()?.instance;
+  const instance = eventContexts.getStore()?.instance;
   // The error is only logged. Passing it to `onError` could loop forever if that hook causes another uncaught
   // exception.
   if (instance) return instance.log(error);
@@ -14,6 +14,6 @@ function onUncaught(error: unknown): void {
   if (process.listenerCount("uncaughtException") === 1) process.exit(1);
 }
 
-export function containStrays(): void {
+export function containUncaughtErrors(): void {
   process.off("uncaughtException", onUncaught).on("uncaughtException", onUncaught);
 }

@@ -28,16 +28,16 @@ const REASON_MS = 2_000;
 const upgraded = new WeakSet<Api>();
 
 /** Waits until the server supports step records. An older node would silently drop them. */
-export async function awaitRecords(api: Api, task: string): Promise<void> {
-  for (let asked = 0; !upgraded.has(api); asked += 1) {
-    if (asked === 1) {
+export async function awaitRecordSupport(api: Api, task: string): Promise<void> {
+  for (let checks = 0; !upgraded.has(api); checks += 1) {
+    if (checks === 1) {
       warn(
         "Waiting until all nodes of Muster are upgraded. This library needs step records, which older nodes do not " +
           "support.",
       );
     }
 
-    if (asked > 0) await sleep(UPGRADE_POLL_MS);
+    if (checks > 0) await sleep(UPGRADE_POLL_MS);
     try {
       await api.request("GET", `${pathOf("tasks", task)}/records?waiting=true`);
       upgraded.add(api);
@@ -102,7 +102,7 @@ export class TaskTransport implements Transport {
     this.#hasRecords ||= Array.isArray(payload.records) && payload.records.length > 0;
     // A host that only sends chunks must not need REST, so log lines are stored only for a task that has records.
     if (payload.logs && !this.#hasRecords) return;
-    if (payload.records) await awaitRecords(this.api, String(payload.task_id));
+    if (payload.records) await awaitRecordSupport(this.api, String(payload.task_id));
 
     if (action === "stream_chunk" && !payload.records) {
       const { content, kind, metadata, part } = payload;

@@ -5,11 +5,11 @@ import { requireMethod } from "./callable.js";
 import { stringify } from "./encoding.js";
 import type { Frame, TimerEntry } from "./frames.js";
 import type { Instance } from "./instance.js";
-import type { Question } from "./questions.js";
+import type { ServerRequest } from "./questions.js";
 import { withDefaults } from "./retry.js";
 import { payloadOf, type ScheduleOptions, toQueueItem, toSchedule } from "./schedule.js";
 
-const runOf = ({ id, at }: TimerEntry) => `${at} ${id}`;
+const runKey = ({ id, at }: TimerEntry) => `${at} ${id}`;
 
 export class Timers {
   readonly #instance: Instance;
@@ -18,8 +18,8 @@ export class Timers {
    * The timer runs that ended during the current change. A timer that is due immediately may fire before the response
    * that announces it.
    */
-  readonly #finished = new Set<string>();
-  #changing = false;
+  readonly #finishedRuns = new Set<string>();
+  #isChanging = false;
   #lastChange: Promise<unknown> | undefined;
 
   constructor(instance: Instance) {
@@ -57,7 +57,7 @@ export class Timers {
   ): Promise<TimerEntry> {
     requireMethod(this.#instance.agent, call);
     const { maxAttempts, baseDelayMs, maxDelayMs } = withDefaults({ ...this.#instance.hosted.options.retry, ...retry });
-    const question = {
+    const request = {
       what: "schedule",
       ...timing,
       call,
@@ -69,8 +69,8 @@ export class Timers {
       pause_max_ms: maxDelayMs,
     };
 
-    return this.#change<TimerEntry>(question, (entry) => {
-      if (!this.#finished.has(runOf(entry))) this.#entries.set(entry.id, entry);
+    return this.#change<TimerEntry>(request, (entry) => {
+      if (!this.#finishedRuns.has(runKey(entry))) this.#entries.set(entry.id, entry);
     });
   }
 
@@ -79,10 +79,10 @@ export class Timers {
     return this.#change({ what: "cancel", id: String(id) }, () => this.#entries.delete(id));
   }
 
-  async dequeueWhere(chosen: (entry: TimerEntry) => boolean): Promise<number> {
+  async dequeueWhere(predicate: (entry: TimerEntry) => boolean): Promise<number> {
     await this.settled();
     const cancelled = await Promise.all(
-      this.list("queue").flatMap((entry) => (chosen(entry) ? [this.cancel(entry.id)] : [])),
+      this.list("queue").flatMap((entry) => (predicate(entry) ? [this.cancel(entry.id)] : [])),
     );
     return cancelled.filter(Boolean).length;
   }
@@ -91,19 +91,19 @@ export class Timers {
    * Makes changes one at a time. The local copy then sees them in the server's order, and a long loop cannot exhaust
    * the host's limit on open requests.
    */
-  #change<T>(question: Question, apply: (answer: T) => void): Promise<T> {
+  #change<T>(request: ServerRequest, apply: (response: T) => void): Promise<T> {
     // The request is copied, because the agent's code may modify the payload while the request waits.
-    const copy = JSON.parse(stringify("The timer", question)) as Question;
+    const copy = JSON.parse(stringify("The timer", request)) as ServerRequest;
     const run = async () => {
       if (!this.#instance.isAlive) throw new Error("The agent has stopped");
-      this.#changing = true;
+      this.#isChanging = true;
       try {
-        const answer = (await this.#instance.ask(copy)) as T;
-        apply(answer);
-        return answer;
+        const response = (await this.#instance.ask(copy)) as T;
+        apply(response);
+        return response;
       } finally {
-        this.#changing = false;
-        this.#finished.clear();
+        this.#isChanging = false;
+        this.#finishedRuns.clear();
       }
     };
 
@@ -141,7 +141,7 @@ export class Timers {
       if (current && current.cron === entry.cron && current.every_s === entry.every_s) current.at = nextAt;
       return;
     }
-    if (this.#changing) this.#finished.add(runOf(entry));
+    if (this.#isChanging) this.#finishedRuns.add(runKey(entry));
     if (current?.at === entry.at) this.#entries.delete(entry.id);
   }
 }

@@ -27,37 +27,37 @@ const MESSAGE_WEIGHT = 1_024;
 
 class Tunnel implements Sink {
   readonly #link: Link;
-  readonly #s: number;
+  readonly #number: number;
   readonly #onClosed: () => void;
   readonly #unsent: (() => void)[] = [];
-  #sent = 0;
+  #sentInWindow = 0;
   /** Set while the tunnel waits for Muster's confirmation. */
   #drained: Deferred | undefined;
   #isClosed = false;
 
   constructor(
     link: Link,
-    s: number,
+    tunnelNumber: number,
     readonly receiver: Sink,
     onClosed: () => void,
   ) {
     this.#link = link;
-    this.#s = s;
+    this.#number = tunnelNumber;
     this.#onClosed = onClosed;
   }
 
   send(message: Message): Promise<void> | undefined {
-    const frame = this.#link.checked(
-      `{"t":"tunnel_send","s":${this.#s},${messageField(message, this.#link.sizes.messageBytesMax)}}`,
+    const frame = this.#link.checkFrameSize(
+      `{"t":"tunnel_send","s":${this.#number},${messageField(message, this.#link.sizes.messageBytesMax)}}`,
     );
 
     this.#inOrder(() => {
       this.#link.send(frame);
-      this.#sent += frame.length + MESSAGE_WEIGHT;
-      if (this.#sent < WINDOW) return;
+      this.#sentInWindow += frame.length + MESSAGE_WEIGHT;
+      if (this.#sentInWindow < WINDOW) return;
 
       this.#drained ??= new Deferred();
-      this.#link.send(json({ t: "tunnel_wait", s: this.#s }));
+      this.#link.send(json({ t: "tunnel_wait", s: this.#number }));
     });
 
     return this.#drained?.promise;
@@ -72,14 +72,14 @@ class Tunnel implements Sink {
     this.#unsent.length = 0;
     this.#drained?.resolve();
     this.#onClosed();
-    this.#link.send(json({ t: "tunnel_close", s: this.#s, code, reason }));
+    this.#link.send(json({ t: "tunnel_close", s: this.#number, code, reason }));
     this.receiver.close(code, reason);
   }
 
   resume(): void {
-    this.#sent = 0;
-    while (this.#sent < WINDOW && this.#unsent.length > 0) this.#unsent.shift()!();
-    if (this.#sent >= WINDOW) return;
+    this.#sentInWindow = 0;
+    while (this.#sentInWindow < WINDOW && this.#unsent.length > 0) this.#unsent.shift()!();
+    if (this.#sentInWindow >= WINDOW) return;
     this.#drained?.resolve();
     this.#drained = undefined;
   }
@@ -94,7 +94,7 @@ class Tunnel implements Sink {
 export class Tunnels {
   readonly #link: Link;
   readonly #open = new Map<number, Tunnel>();
-  #count = 0;
+  #lastNumber = 0;
 
   constructor(link: Link) {
     this.#link = link;
@@ -106,11 +106,11 @@ export class Tunnels {
 
   /** Opens a tunnel. `receiver.close` is called exactly once, even if this side closes the tunnel. */
   open(to: { class: string; name: string; id: string }, receiver: Sink): Sink {
-    this.#count += 1;
-    const s = this.#count;
-    const tunnel = new Tunnel(this.#link, s, receiver, () => this.#open.delete(s));
-    this.#open.set(s, tunnel);
-    this.#link.send(json({ t: "tunnel_open", s, ...to }));
+    this.#lastNumber += 1;
+    const tunnelNumber = this.#lastNumber;
+    const tunnel = new Tunnel(this.#link, tunnelNumber, receiver, () => this.#open.delete(tunnelNumber));
+    this.#open.set(tunnelNumber, tunnel);
+    this.#link.send(json({ t: "tunnel_open", s: tunnelNumber, ...to }));
     return tunnel;
   }
 

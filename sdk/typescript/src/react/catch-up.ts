@@ -50,7 +50,7 @@ export class CatchUp<Message extends UIMessage> {
   }
 
   /** Receives the current chat after each render. */
-  see(chat: Chat<Message>): void {
+  onRender(chat: Chat<Message>): void {
     const error = chat.error === this.#chat?.error ? undefined : chat.error;
     this.#chat = chat;
     if (error && sendErrors.has(error)) {
@@ -69,21 +69,21 @@ export class CatchUp<Message extends UIMessage> {
 
   async run(signal: AbortSignal, update: Update<LiveStatus>): Promise<void> {
     const statuses: { events: LiveStatus; history?: LiveStatus } = { events: LOADED };
-    const show = (changes: Partial<typeof statuses>): void => {
+    const updateStatus = (changes: Partial<typeof statuses>): void => {
       const { events, history } = Object.assign(statuses, changes);
       const status = events.error ? events : history;
       update(status ?? { ...LOADED, isLoading: true });
     };
 
     signal.addEventListener("abort", () => this.#wake());
-    const report = (events: LiveStatus): void => show({ events });
+    const report = (events: LiveStatus): void => updateStatus({ events });
     whileVisible(signal, (visible) => repeat(visible, report, () => this.#listen(visible, report)));
 
     await repeat(
       signal,
-      (history) => show({ history }),
+      (history) => updateStatus({ history }),
       async () => {
-        if (this.#isBehind && this.#isIdle) await this.#load(signal, () => show({ history: LOADED }));
+        if (this.#isBehind && this.#isIdle) await this.#load(signal, () => updateStatus({ history: LOADED }));
         else await new Promise<void>((resolve) => (this.#wake = resolve));
         return false;
       },
@@ -102,10 +102,10 @@ export class CatchUp<Message extends UIMessage> {
 
   async #listen(signal: AbortSignal, report: (status: LiveStatus) => void): Promise<false> {
     const path = `${pathOf("conversations", this.#name)}/events`;
-    const exchange = await this.#client.open(path, { accept: "text/event-stream", signal });
+    const request = await this.#client.open(path, { accept: "text/event-stream", signal });
     let isOpen = false;
 
-    for await (const events of exchange?.events() ?? []) {
+    for await (const events of request?.events() ?? []) {
       if (events.some(({ name }) => name === "stream.interrupted")) throw interrupted();
       // The history is loaded only after the event stream is open, so that no change is missed in between.
       if (!isOpen) {
@@ -116,7 +116,7 @@ export class CatchUp<Message extends UIMessage> {
       }
 
       for (const { name, data } of events) {
-        if (name === "conversation.turn") this.#note(JSON.parse(data) as Turn);
+        if (name === "conversation.turn") this.#recordTurn(JSON.parse(data) as Turn);
         else this.#isBehind = true;
       }
       this.#wake();
@@ -126,7 +126,7 @@ export class CatchUp<Message extends UIMessage> {
     return false;
   }
 
-  #note(turn: Turn): void {
+  #recordTurn(turn: Turn): void {
     for (const { id, status } of this.#turns.values()) {
       if (status === "failed") this.#turns.delete(id);
     }
@@ -138,7 +138,7 @@ export class CatchUp<Message extends UIMessage> {
   async #load(signal: AbortSignal, onLoaded: () => void): Promise<void> {
     const chat = this.#chat as Chat<Message>;
     // Resuming a stream shows the answer again from its start, so an answer that had already ended is not resumed.
-    const mustJoin = this.#mayHaveMissed || this.#turns.size > 0;
+    const mustResume = this.#mayHaveMissed || this.#turns.size > 0;
     this.#isBehind = false;
     this.#mayHaveMissed = false;
 
@@ -146,20 +146,20 @@ export class CatchUp<Message extends UIMessage> {
     try {
       const stored = await this.#client.json<Message[]>(`${this.#path}/messages`, { signal });
       const isWaiting = this.#isWaiting(chat, stored);
-      chat.setMessages((shown) => {
+      chat.setMessages((displayed) => {
         // The user may have sent a message or answered a question meanwhile.
-        isDone = this.#isIdle && shown.at(-1) === chat.messages.at(-1);
-        if (!isDone) return shown;
-        return isWaiting ? [...stored.slice(0, -1), ...shown.slice(-1)] : stored;
+        isDone = this.#isIdle && displayed.at(-1) === chat.messages.at(-1);
+        if (!isDone) return displayed;
+        return isWaiting ? [...stored.slice(0, -1), ...displayed.slice(-1)] : stored;
       });
 
       if (!isDone) return await pause(RENDER_MS, signal);
       onLoaded();
-      if (!mustJoin) chat.clearError();
+      if (!mustResume) chat.clearError();
       else if (!isWaiting) await chat.resumeStream();
     } finally {
       this.#isBehind ||= !isDone;
-      this.#mayHaveMissed ||= !isDone && mustJoin;
+      this.#mayHaveMissed ||= !isDone && mustResume;
     }
   }
 
@@ -168,9 +168,9 @@ export class CatchUp<Message extends UIMessage> {
    * tools again.
    */
   #isWaiting({ status, messages }: Chat<Message>, stored: Message[]): boolean {
-    const shown = messages.at(-1);
+    const displayed = messages.at(-1);
     const last = stored.at(-1);
-    if (status !== "ready" || !shown || !last || !this.#turns.get(last.id)?.questions.length) return false;
-    return showsSameQuestions(shown, last);
+    if (status !== "ready" || !displayed || !last || !this.#turns.get(last.id)?.questions.length) return false;
+    return showsSameQuestions(displayed, last);
   }
 }

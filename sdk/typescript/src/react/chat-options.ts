@@ -2,9 +2,9 @@
 
 import type { ChatTransport, UIMessage, UIMessageChunk } from "ai";
 import { InvalidRequest } from "../client/errors.js";
-import { type Exchange, interrupted } from "./responses.js";
+import { type PendingRequest, interrupted } from "./responses.js";
 import { hasAnswers } from "./tool-calls.js";
-import { patiently, type UserClient } from "./user-client.js";
+import { withRetries, type UserClient } from "./user-client.js";
 
 /** Specifies which conversation to show, and which capability or agent answers the user's messages. */
 export interface ChatAddress {
@@ -32,9 +32,9 @@ export const sendErrors = new WeakSet<Error>();
  * Parses a chat's id. The id contains everything that a request depends on, because `useChat` resets only when its id
  * changes, and passes an earlier chat's late request to the newest transport. @internal
  */
-export function addressOf(client: UserClient, chatId: string): ChatAddress & { door: string; path: string } {
-  const [number, target, id] = chatId.split("/");
-  if (number !== String(client.number) || !target || !id) {
+export function addressOf(client: UserClient, chatId: string): ChatAddress & { endpoint: string; path: string } {
+  const [clientNumber, target, id] = chatId.split("/");
+  if (clientNumber !== String(client.number) || !target || !id) {
     throw new InvalidRequest(
       "The chat has an unexpected `id`. Pass useChat() the `id` and the `transport` from one chatOptions() " +
         "call, and do not change the `id`.",
@@ -42,8 +42,8 @@ export function addressOf(client: UserClient, chatId: string): ChatAddress & { d
     );
   }
 
-  const door = `/ai-sdk/${target}`;
-  return { target: decodeURIComponent(target), id: decodeURIComponent(id), door, path: `${door}/${id}` };
+  const endpoint = `/ai-sdk/${target}`;
+  return { target: decodeURIComponent(target), id: decodeURIComponent(id), endpoint, path: `${endpoint}/${id}` };
 }
 
 /** Dispatches an event with a chat's id as its type whenever Muster has accepted a request of that chat. */
@@ -61,8 +61,8 @@ export function whenPosted(chatId: string, sending: Promise<void>): Promise<void
   });
 }
 
-async function* chunksOf(exchange: Exchange): AsyncGenerator<UIMessageChunk, void> {
-  for await (const events of exchange.events()) {
+async function* chunksOf(request: PendingRequest): AsyncGenerator<UIMessageChunk, void> {
+  for await (const events of request.events()) {
     for (const { data } of events) {
       if (data === "[DONE]") return;
       const chunk = JSON.parse(data) as UIMessageChunk;
@@ -73,15 +73,15 @@ async function* chunksOf(exchange: Exchange): AsyncGenerator<UIMessageChunk, voi
   throw interrupted();
 }
 
-function streamOf(exchange: Exchange): ReadableStream<UIMessageChunk> {
-  const chunks = chunksOf(exchange);
+function streamOf(request: PendingRequest): ReadableStream<UIMessageChunk> {
+  const chunks = chunksOf(request);
   return new ReadableStream({
     async pull(controller) {
       const { done, value } = await chunks.next();
       if (done) controller.close();
       else controller.enqueue(value);
     },
-    cancel: exchange.close,
+    cancel: request.close,
   });
 }
 
@@ -93,20 +93,21 @@ function transportOf<Message extends UIMessage>(client: UserClient): ChatTranspo
     async sendMessages({ chatId, messages, trigger, messageId, body: fields, abortSignal: signal }) {
       // The server has the history. It needs only the last two messages, or everything from an earlier message that has
       // answers.
-      const named = messages.findIndex(({ id }) => id === messageId);
-      const sent = messages.slice(named < 0 ? -2 : Math.min(named - messages.length, -2));
+      const messageIndex = messages.findIndex(({ id }) => id === messageId);
+      const sent = messages.slice(messageIndex < 0 ? -2 : Math.min(messageIndex - messages.length, -2));
 
       // A retry is safe for a new message, whose id is the turn's idempotency key, and for answers, of which only the
       // first counts. Regenerating or editing twice would create two turns.
-      const isSafeToRepeat = trigger === "submit-message" && messages[named]?.role !== "user";
+      const isSafeToRepeat = trigger === "submit-message" && messages[messageIndex]?.role !== "user";
       try {
-        const { door, id } = addressOf(client, chatId);
+        const { endpoint, id } = addressOf(client, chatId);
         const body = { ...fields, id, messages: sent, trigger, messageId };
-        const post = (): Promise<Exchange | undefined> => client.open(door, { method: "POST", body, accept, signal });
-        const exchange = await (isSafeToRepeat ? patiently(post) : post());
-        if (!exchange) throw interrupted();
+        const post = (): Promise<PendingRequest | undefined> =>
+          client.open(endpoint, { method: "POST", body, accept, signal });
+        const request = await (isSafeToRepeat ? withRetries(post) : post());
+        if (!request) throw interrupted();
         posts.dispatchEvent(new Event(chatId));
-        return streamOf(exchange);
+        return streamOf(request);
       } catch (error) {
         if (error instanceof Error) sendErrors.add(error);
         throw error;
@@ -114,8 +115,8 @@ function transportOf<Message extends UIMessage>(client: UserClient): ChatTranspo
     },
 
     async reconnectToStream({ chatId, abortSignal: signal }) {
-      const exchange = await client.open(`${addressOf(client, chatId).path}/stream`, { accept, signal });
-      return exchange ? streamOf(exchange) : null;
+      const request = await client.open(`${addressOf(client, chatId).path}/stream`, { accept, signal });
+      return request ? streamOf(request) : null;
     },
   };
 }

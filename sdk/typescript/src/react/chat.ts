@@ -8,7 +8,7 @@ import { CatchUp, type Chat } from "./catch-up.js";
 import { addressOf, sendErrors, whenPosted } from "./chat-options.js";
 import { asError, type LiveStatus, LOADING, type Update, useLive } from "./live.js";
 import { steerRunningTurn } from "./steering.js";
-import { patiently, type UserClient } from "./user-client.js";
+import { withRetries, type UserClient } from "./user-client.js";
 
 /** The object that you get from the AI SDK's `useChat` hook and pass to `useLiveChat`. */
 export interface ChatHelpers<Message extends UIMessage>
@@ -64,14 +64,15 @@ function actionsOf<Message extends UIMessage>(
   catchUp: CatchUp<Message>,
   change: (changed: (state: ActionState) => Partial<ActionState>) => void,
 ): Actions<Message> {
-  const show = (error: unknown): void => change(() => ({ error: error === undefined ? undefined : asError(error) }));
+  const setError = (error: unknown): void =>
+    change(() => ({ error: error === undefined ? undefined : asError(error) }));
   let stops = 0;
   const upload = async (files: (Blob | FileUIPart)[]): Promise<FileUIPart[] | undefined> => {
     change(({ uploads }) => ({ uploads: uploads + 1 }));
     try {
       return await Promise.all(files.map(async (file) => ("url" in file ? file : client.upload(file))));
     } catch (error) {
-      show(error);
+      setError(error);
       return undefined;
     } finally {
       change(({ uploads }) => ({ uploads: uploads - 1 }));
@@ -80,14 +81,14 @@ function actionsOf<Message extends UIMessage>(
 
   return {
     async sendMessage(message, options) {
-      show(undefined);
+      setError(undefined);
       const stopsBefore = stops;
       let sent = message as Parameters<typeof chat.sendMessage>[0];
 
       // The list is copied immediately, because resetting a form empties its `FileList`.
-      const chosen = Array.from((message?.files ?? []) as ArrayLike<Blob | FileUIPart>);
-      if (chosen.length > 0) {
-        const files = await upload(chosen);
+      const attachments = Array.from((message?.files ?? []) as ArrayLike<Blob | FileUIPart>);
+      if (attachments.length > 0) {
+        const files = await upload(attachments);
         if (!files || stops !== stopsBefore) return;
         sent = { ...message, files } as typeof sent;
       }
@@ -98,20 +99,20 @@ function actionsOf<Message extends UIMessage>(
       await chat.sendMessage(sent, options);
     },
     async regenerate(options) {
-      show(undefined);
+      setError(undefined);
       await chat.stop();
       await chat.regenerate(options);
     },
     async stop() {
-      show(undefined);
+      setError(undefined);
       stops += 1;
       await chat.stop();
       const path = `${addressOf(client, chat.id).path}/stop`;
-      await patiently(() => client.json(path, { method: "POST" })).catch(show);
+      await withRetries(() => client.json(path, { method: "POST" })).catch(setError);
       catchUp.reload();
     },
     clearError() {
-      show(undefined);
+      setError(undefined);
       chat.clearError();
     },
   };
@@ -124,19 +125,19 @@ function withSteer<Message extends UIMessage>(
 ): Actions<Message> & Pick<LiveChat<Message>, "steer"> {
   // Each call waits until Muster has accepted the earlier messages. Otherwise it could overtake one, or miss the turn
   // that one starts and then interrupt that turn.
-  let earlier: Promise<unknown> = Promise.resolve();
+  let earlierPosts: Promise<unknown> = Promise.resolve();
   function tracked(answered: Promise<void>): Promise<void> {
-    earlier = Promise.all([earlier, whenPosted(chatId, answered)]);
+    earlierPosts = Promise.all([earlierPosts, whenPosted(chatId, answered)]);
     return answered;
   }
 
   function steer(text: string): Promise<string | undefined> {
-    const sent = earlier.then(async () => {
+    const sent = earlierPosts.then(async () => {
       const id = await steerRunningTurn(client, addressOf(client, chatId).id, text);
       if (!id) await whenPosted(chatId, actions.sendMessage({ text }));
       return id;
     });
-    earlier = sent.catch(() => {});
+    earlierPosts = sent.catch(() => {});
     return sent;
   }
 
@@ -158,7 +159,7 @@ export function useLiveChat<Message extends UIMessage, Helpers>(
 ): Omit<Helpers, keyof LiveChat<Message>> & LiveChat<Message> {
   const { id, sendMessage, regenerate, stop, clearError } = chat;
   const catchUp = useMemo(() => new CatchUp<Message>(client, id), [client, id]);
-  useEffect(() => catchUp.see(chat));
+  useEffect(() => catchUp.onRender(chat));
   const follow = useCallback(
     (signal: AbortSignal, update: Update<LiveStatus>) => catchUp.run(signal, update),
     [catchUp],
@@ -166,26 +167,26 @@ export function useLiveChat<Message extends UIMessage, Helpers>(
   const live = useLive(catchUp, LOADING, follow);
 
   const idle = { catchUp, uploads: 0, error: undefined };
-  const [own, setOwn] = useState<ActionState & { catchUp: unknown }>(idle);
-  if (own.catchUp !== catchUp) setOwn(idle);
+  const [actionState, setActionState] = useState<ActionState & { catchUp: unknown }>(idle);
+  if (actionState.catchUp !== catchUp) setActionState(idle);
 
   const actions = useMemo(() => {
     const basic = actionsOf(client, { id, sendMessage, regenerate, stop, clearError }, catchUp, (changed) =>
-      setOwn((last) => (last.catchUp === catchUp ? { ...last, ...changed(last) } : last)),
+      setActionState((last) => (last.catchUp === catchUp ? { ...last, ...changed(last) } : last)),
     );
     return withSteer(client, id, basic);
   }, [client, id, sendMessage, regenerate, stop, clearError, catchUp]);
 
-  const isCut = chat.error instanceof Unavailable && !sendErrors.has(chat.error);
+  const isDisconnected = chat.error instanceof Unavailable && !sendErrors.has(chat.error);
   // After a lost connection, the reason why reconnecting fails is more useful than the original error.
-  const failure = own.error ?? (isCut ? undefined : chat.error);
+  const failure = actionState.error ?? (isDisconnected ? undefined : chat.error);
   return {
     ...chat,
     ...actions,
     id: addressOf(client, id).id,
     isLoading: live.isLoading,
-    isUploading: own.uploads > 0,
+    isUploading: actionState.uploads > 0,
     error: failure ?? live.error ?? chat.error,
-    isReconnecting: !failure && (live.error ? live.isReconnecting : isCut),
+    isReconnecting: !failure && (live.error ? live.isReconnecting : isDisconnected),
   };
 }

@@ -5,7 +5,7 @@ import { pathOf } from "../client/api.js";
 import { NotFound } from "../client/errors.js";
 import type { ConversationView } from "../client/values.js";
 import { type LiveStatus, LOADED, LOADING, pause, repeat, type Update, useLive, whileVisible } from "./live.js";
-import { patiently, type UserClient } from "./user-client.js";
+import { withRetries, type UserClient } from "./user-client.js";
 
 const PAGE_ITEMS = 20;
 const REQUEST_ITEMS_MAX = 100;
@@ -37,7 +37,7 @@ interface Query {
   count: number;
 }
 
-interface State extends LiveStatus {
+interface ListState extends LiveStatus {
   conversations: ConversationView[];
   hasMore: boolean;
   /** The query that the last response or error belongs to. */
@@ -53,13 +53,13 @@ interface Locks {
   request<T>(name: string, options: { ifAvailable: true }, use: (lock: unknown) => Promise<T>): Promise<T>;
 }
 
-const INITIAL: State = { ...LOADING, conversations: [], hasMore: false, query: undefined };
+const INITIAL: ListState = { ...LOADING, conversations: [], hasMore: false, query: undefined };
 
 /**
  * Lets only one list per browser use long polling if the server has no TLS. The browser then uses HTTP/1.1, with six
  * connections for all its windows.
  */
-function inTurn<T>({ url }: UserClient, request: (mayWait: boolean) => Promise<T>): Promise<T> {
+function withLongPollLock<T>({ url }: UserClient, request: (mayWait: boolean) => Promise<T>): Promise<T> {
   const locks = (globalThis as { navigator?: { locks?: Locks } }).navigator?.locks;
   if (!locks || url.startsWith("https:")) return request(true);
   return locks.request(`muster conversations ${url}`, { ifAvailable: true }, (lock) => request(lock !== null));
@@ -71,7 +71,7 @@ async function read(
   query: Query,
   after: string | undefined,
   signal: AbortSignal,
-  update: Update<State>,
+  update: Update<ListState>,
 ): Promise<string | undefined> {
   const { search, count } = query;
   const get = (more: Record<string, string> = {}): Promise<Page> => {
@@ -81,7 +81,7 @@ async function read(
 
   const first = await (after === undefined
     ? get()
-    : inTurn(client, (mayWait) =>
+    : withLongPollLock(client, (mayWait) =>
         mayWait ? get({ wait_ms: String(WAIT_MS), after }) : pause(POLL_MS, signal).then(() => get()),
       ));
 
@@ -90,22 +90,30 @@ async function read(
   if (revision !== undefined && revision === after && count <= REQUEST_ITEMS_MAX) return revision;
 
   // A conversation that moves between two requests may be on both pages.
-  const found = new Map(first.data.map((conversation) => [conversation.id, conversation]));
+  const conversationsById = new Map(first.data.map((conversation) => [conversation.id, conversation]));
   let cursor = first.meta?.pagination?.cursor;
-  while (cursor && found.size < count) {
-    const { data, meta } = await get({ cursor, limit: String(Math.min(count - found.size, REQUEST_ITEMS_MAX)) });
-    for (const conversation of data) found.set(conversation.id, conversation);
+  while (cursor && conversationsById.size < count) {
+    const { data, meta } = await get({
+      cursor,
+      limit: String(Math.min(count - conversationsById.size, REQUEST_ITEMS_MAX)),
+    });
+    for (const conversation of data) conversationsById.set(conversation.id, conversation);
     cursor = meta?.pagination?.cursor;
   }
 
   // A server that has no revisions also ignores `search`, so the list is filtered here.
   const words = revision === undefined ? search.toLowerCase().split(/\s+/) : [];
   const matches = ({ title }: ConversationView): boolean => words.every((word) => title.toLowerCase().includes(word));
-  update({ ...LOADED, conversations: [...found.values()].filter(matches), hasMore: Boolean(cursor), query });
+  update({
+    ...LOADED,
+    conversations: [...conversationsById.values()].filter(matches),
+    hasMore: Boolean(cursor),
+    query,
+  });
   return revision;
 }
 
-async function follow(client: UserClient, query: Query, signal: AbortSignal, update: Update<State>): Promise<void> {
+async function follow(client: UserClient, query: Query, signal: AbortSignal, update: Update<ListState>): Promise<void> {
   if (query.search) await pause(GAP_MS, signal);
   let revision: string | undefined;
   const report = (status: LiveStatus): void => {
@@ -127,25 +135,25 @@ async function follow(client: UserClient, query: Query, signal: AbortSignal, upd
  */
 export function useConversations(client: UserClient, options: { search?: string | undefined } = {}): Conversations {
   const search = options.search?.trim() ?? "";
-  const [wanted, setWanted] = useState<Query>({ search, count: PAGE_ITEMS });
-  if (wanted.search !== search) setWanted({ search, count: PAGE_ITEMS });
+  const [requested, setRequested] = useState<Query>({ search, count: PAGE_ITEMS });
+  if (requested.search !== search) setRequested({ search, count: PAGE_ITEMS });
   const [ownChanges, setOwnChanges] = useState(0);
 
   const { query, ...state } = useLive(
     client,
     INITIAL,
     useCallback(
-      (signal: AbortSignal, update: Update<State>) =>
-        whileVisible(signal, (visible) => follow(client, wanted, visible, update)),
+      (signal: AbortSignal, update: Update<ListState>) =>
+        whileVisible(signal, (visible) => follow(client, requested, visible, update)),
       // `ownChanges` reloads the list immediately after a rename or deletion, even if the list is only polled.
-      [client, wanted, ownChanges],
+      [client, requested, ownChanges],
     ),
   );
 
   const actions = useMemo(() => {
     const change = async (name: string, method: string, body: object = {}): Promise<void> => {
       try {
-        await patiently(() => client.json(pathOf("conversations", name), { method, body }));
+        await withRetries(() => client.json(pathOf("conversations", name), { method, body }));
       } catch (error) {
         if (method !== "DELETE" || !(error instanceof NotFound) || error.code !== "not_found") throw error;
       }
@@ -158,10 +166,10 @@ export function useConversations(client: UserClient, options: { search?: string 
     };
   }, [client]);
 
-  const isLoading = state.isLoading || query !== wanted;
+  const isLoading = state.isLoading || query !== requested;
   const mayGrow = state.hasMore && !isLoading;
   const loadMore = useCallback(() => {
-    if (mayGrow) setWanted({ ...wanted, count: wanted.count + PAGE_ITEMS });
-  }, [mayGrow, wanted]);
+    if (mayGrow) setRequested({ ...requested, count: requested.count + PAGE_ITEMS });
+  }, [mayGrow, requested]);
   return { ...state, isLoading, loadMore, ...actions };
 }

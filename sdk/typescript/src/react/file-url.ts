@@ -25,8 +25,8 @@ export function useFileUrl(client: UserClient, url: string): FileUrl {
     async (signal: AbortSignal, update: Update<FileUrl>) => {
       if (id === undefined) return;
       await repeat(signal, update, async () => {
-        const sending = { method: "POST", body: { expires_in_ms: LIFETIME_MS }, signal };
-        const { data } = await client.json<{ data: { url: string } }>(`${pathOf("files", id)}/url`, sending);
+        const request = { method: "POST", body: { expires_in_ms: LIFETIME_MS }, signal };
+        const { data } = await client.json<{ data: { url: string } }>(`${pathOf("files", id)}/url`, request);
         update({ ...LOADED, url: data.url });
         await pause(RENEWAL_MS, signal);
         return false;

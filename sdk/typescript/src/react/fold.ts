@@ -19,22 +19,22 @@ function merged(earlier: unknown, later: unknown, levels: number): unknown {
 }
 
 function extended(earlier: Part, later: Part): Part {
-  const whole: Fields = { ...earlier, ...later, seq: earlier.seq };
+  const combined: Fields = { ...earlier, ...later, seq: earlier.seq };
   for (const name of ["text", "arguments"] as const) {
-    if (later[name] !== undefined) whole[name] = (earlier[name] ?? "") + later[name];
+    if (later[name] !== undefined) combined[name] = (earlier[name] ?? "") + later[name];
   }
-  if (later.extra) whole.extra = merged(earlier.extra, later.extra, 2);
-  return whole as Part;
+  if (later.extra) combined.extra = merged(earlier.extra, later.extra, 2);
+  return combined as Part;
 }
 
-export class Fold {
+export class PartMerger {
   /** A part that grows is replaced with a new object, so that React components can detect the change. */
   parts: Part[] = [];
   lastSeq = 0;
   /** The unmerged pieces, from which the parts are rebuilt after a restart. */
   #pieces: Part[] = [];
   /** The index of the newest part with each type and id. */
-  readonly #places = new Map<string, number>();
+  readonly #indexes = new Map<string, number>();
 
   add({ seq, content, part, restart, keep_seq = 0 }: Chunk): void {
     if (seq <= this.lastSeq) return;
@@ -52,7 +52,7 @@ export class Fold {
   #restart(keepSeq: number): void {
     this.#pieces = this.#pieces.filter(({ seq = 0, type }) => seq <= keepSeq || type === "wait" || type === "answer");
     this.parts = [];
-    this.#places.clear();
+    this.#indexes.clear();
     for (const piece of this.#pieces) this.#insert(piece);
   }
 
@@ -61,16 +61,16 @@ export class Fold {
     const identity = id === undefined ? undefined : JSON.stringify([type, id, type === "data" && name]);
 
     const last = this.parts.at(-1);
-    const followsItsSort = (type === "text" || type === "reasoning") && last?.type === type && last.parent === parent;
-    const unnamedPlace = followsItsSort ? this.parts.length - 1 : undefined;
-    const place = identity === undefined ? unnamedPlace : this.#places.get(identity);
+    const continuesLast = (type === "text" || type === "reasoning") && last?.type === type && last.parent === parent;
+    const continuedIndex = continuesLast ? this.parts.length - 1 : undefined;
+    const index = identity === undefined ? continuedIndex : this.#indexes.get(identity);
 
-    const earlier = place === undefined ? undefined : this.parts[place];
-    if (place !== undefined && earlier && !earlier.done) {
-      this.parts[place] = extended(earlier, piece);
+    const earlier = index === undefined ? undefined : this.parts[index];
+    if (index !== undefined && earlier && !earlier.done) {
+      this.parts[index] = extended(earlier, piece);
       return;
     }
-    if (identity !== undefined) this.#places.set(identity, this.parts.length);
+    if (identity !== undefined) this.#indexes.set(identity, this.parts.length);
     this.parts.push(piece);
   }
 }

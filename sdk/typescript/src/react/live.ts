@@ -7,7 +7,7 @@ import { Unavailable } from "../client/errors.js";
 /**
  * Even a permanent error is retried after this long, because it may go away, for example when the user signs in again.
  */
-const AFTER_REFUSAL_MS = 60_000;
+const PERMANENT_ERROR_RETRY_MS = 60_000;
 
 /** The connection status that every hook returns. */
 export interface LiveStatus {
@@ -36,13 +36,13 @@ export type Follow<State> = (signal: AbortSignal, update: Update<State>) => unkn
 
 /** Runs `follow` while the component is mounted. The state belongs to `subject`, and is reset when that changes. */
 export function useLive<State>(subject: unknown, initial: State, follow: Follow<State>): State {
-  const [held, setHeld] = useState({ subject, state: initial });
-  if (held.subject !== subject) setHeld({ subject, state: initial });
+  const [current, setCurrent] = useState({ subject, state: initial });
+  if (current.subject !== subject) setCurrent({ subject, state: initial });
   useEffect(() => {
     const mounted = new AbortController();
     follow(mounted.signal, (changes) => {
       if (mounted.signal.aborted) return;
-      setHeld((last) => {
+      setCurrent((last) => {
         const isNew = Object.entries(changes).some(([name, value]) => last.state[name as keyof State] !== value);
         return isNew && last.subject === subject ? { subject, state: { ...last.state, ...changes } } : last;
       });
@@ -50,7 +50,7 @@ export function useLive<State>(subject: unknown, initial: State, follow: Follow<
     return () => mounted.abort();
   }, [subject, follow]);
 
-  return held.subject === subject ? held.state : initial;
+  return current.subject === subject ? current.state : initial;
 }
 
 /** Waits for a time. It resolves early, without an error, if the signal aborts. */
@@ -84,7 +84,7 @@ export async function repeat(
         failures += 1;
         await backOff(failures, error);
       } else {
-        await pause(AFTER_REFUSAL_MS, signal);
+        await pause(PERMANENT_ERROR_RETRY_MS, signal);
       }
     }
   }

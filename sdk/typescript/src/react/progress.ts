@@ -2,7 +2,7 @@
 
 import { TaskFailed } from "../client/errors.js";
 import { type Json, type Part, type Question, type TaskStatus, textOf } from "../client/values.js";
-import { type Chunk, Fold } from "./fold.js";
+import { type Chunk, PartMerger } from "./fold.js";
 
 /** The output that a task and its child tasks have produced so far. */
 export interface TaskProgress {
@@ -35,7 +35,7 @@ export interface ChildProgress extends TaskProgress {
 }
 
 /** The JSON response to a read of a task's stream. */
-export interface Reading {
+export interface StreamPage {
   chunks: Chunk[];
   status: TaskStatus;
   truncated: boolean;
@@ -66,7 +66,7 @@ export class Progress {
    * stream.
    */
   generation: number | undefined;
-  #fold = new Fold();
+  #merger = new PartMerger();
   #status: TaskStatus = "pending";
   #result: unknown;
   #failure: TaskFailed | undefined;
@@ -85,22 +85,22 @@ export class Progress {
   }
 
   get lastSeq(): number {
-    return this.#fold.lastSeq;
+    return this.#merger.lastSeq;
   }
 
   add(chunk: Chunk): void {
-    this.#fold.add(chunk);
+    this.#merger.add(chunk);
     this.#advance("in_progress");
   }
 
   /** Discards everything that was read, because a restore from a backup may have undone it. */
   startOver(): void {
-    this.#fold = new Fold();
+    this.#merger = new PartMerger();
     this.#status = "pending";
     this.#children.clear();
   }
 
-  take({ chunks, status, truncated, more, generation, result, error }: Reading): void {
+  take({ chunks, status, truncated, more, generation, result, error }: StreamPage): void {
     this.generation = generation;
     for (const chunk of chunks) this.add(chunk);
     this.isTruncated ||= truncated && !this.#history;
@@ -133,12 +133,12 @@ export class Progress {
       result: this.#result,
       failure: this.#failure,
       isTruncated: this.isTruncated,
-      children: [...this.#named()].map(([child, name]) => ({ ...child.view(), name })),
+      children: [...this.#referencedChildren()].map(([child, name]) => ({ ...child.view(), name })),
     };
   }
 
   get #parts(): Part[] {
-    return this.#history ?? this.#fold.parts;
+    return this.#history ?? this.#merger.parts;
   }
 
   /**
@@ -150,21 +150,21 @@ export class Progress {
   }
 
   #descendants(): Progress[] {
-    return [...this.#named().keys()].flatMap((child) => [child, ...child.#descendants()]);
+    return [...this.#referencedChildren().keys()].flatMap((child) => [child, ...child.#descendants()]);
   }
 
   /** Returns the children that this task's `task` parts refer to, with their names. */
-  #named(): Map<Progress, string> {
-    const named = new Map<Progress, string>();
+  #referencedChildren(): Map<Progress, string> {
+    const children = new Map<Progress, string>();
     for (const part of this.#parts) {
       if (part.type !== "task" || part.task_id === undefined || this.#path.includes(part.task_id)) continue;
       const child = this.#children.get(part.task_id) ?? new Progress(part.task_id, this.#path);
       this.#children.set(child.id, child);
       const { status } = part;
       if (status === "completed" || status === "failed" || status === "cancelled") child.#advance(status);
-      named.set(child, part.name ?? "");
+      children.set(child, part.name ?? "");
     }
 
-    return named;
+    return children;
   }
 }

@@ -20,7 +20,7 @@ export interface ServerEvent {
 export const interrupted = (): Unavailable => new Unavailable("The stream was interrupted.", "stream_interrupted");
 
 /** One request and its response. It is aborted by the caller's signal, or if the server is silent for too long. */
-export class Exchange {
+export class PendingRequest {
   readonly #url: string;
   readonly #signal: AbortSignal | undefined;
   readonly #connection = new AbortController();
@@ -37,15 +37,15 @@ export class Exchange {
   async send(init: RequestInit): Promise<boolean> {
     // A browser's cache would make one tab's request wait for another tab's request to the same URL.
     const uncached = { ...init, cache: "no-store", signal: this.#connection.signal } as RequestInit;
-    const response = await this.#receive(fetch(this.#url, uncached));
+    const response = await this.#withTimeout(fetch(this.#url, uncached));
     this.#response = response;
-    if (!response.ok) throw refusal(response.status, await this.json().catch(() => ({})));
+    if (!response.ok) throw responseError(response.status, await this.json().catch(() => ({})));
     if (response.status === 204) this.close();
     return response.status !== 204;
   }
 
   async json<T>(): Promise<T> {
-    const body = (await this.#receive((this.#response as Response).json())) as T;
+    const body = (await this.#withTimeout((this.#response as Response).json())) as T;
     this.close();
     return body;
   }
@@ -59,7 +59,7 @@ export class Exchange {
       let unfinished = "";
 
       for (;;) {
-        const { value } = await this.#receive(reader.read());
+        const { value } = await this.#withTimeout(reader.read());
         if (value === undefined) return;
         const blocks = (unfinished + value).split("\n\n");
         unfinished = blocks.pop() ?? "";
@@ -75,7 +75,7 @@ export class Exchange {
     this.#connection.abort();
   };
 
-  async #receive<T>(receiving: Promise<T>): Promise<T> {
+  async #withTimeout<T>(receiving: Promise<T>): Promise<T> {
     const timer = setTimeout(this.close, SILENCE_MAX_MS);
     try {
       return await receiving;
@@ -100,11 +100,11 @@ function eventOf(block: string): ServerEvent {
   return { name: field("event:").trim(), data: field("data:").trim() };
 }
 
-function refusal(status: number, body: unknown): MusterError {
+function responseError(status: number, body: unknown): MusterError {
   const { errors } = { ...(body as { errors?: { message: string; details?: Fields }[] }) };
   const { message = `The request to Muster failed with HTTP ${status}.`, details = {} } = errors?.[0] ?? {};
   const code = typeof details.reason === "string" ? details.reason : "unreachable";
-  const mayPass = status === 408 || status === 429 || status >= 500;
-  const ErrorClass = mayPass ? Unavailable : (ERROR_CLASSES[status] ?? InvalidRequest);
+  const isTemporary = status === 408 || status === 429 || status >= 500;
+  const ErrorClass = isTemporary ? Unavailable : (ERROR_CLASSES[status] ?? InvalidRequest);
   return new ErrorClass(message, code, details);
 }

@@ -3,7 +3,7 @@
 import { pathOf } from "../client/api.js";
 import { MusterError, NotFound } from "../client/errors.js";
 import { randomKey, type Turn } from "../client/values.js";
-import { patiently, type UserClient } from "./user-client.js";
+import { withRetries, type UserClient } from "./user-client.js";
 
 const TURNS_PER_PAGE = 3;
 
@@ -25,24 +25,24 @@ export async function steerRunningTurn(
   conversation: string,
   content: string,
 ): Promise<string | undefined> {
-  let ended: string | undefined;
+  let endedTurn: string | undefined;
   for (;;) {
-    const turn = await patiently(() => runningTurn(client, conversation)).catch((error: unknown) => {
+    const turn = await withRetries(() => runningTurn(client, conversation)).catch((error: unknown) => {
       // A conversation does not exist until its first turn.
       if (error instanceof NotFound) return undefined;
       throw error;
     });
 
-    if (!turn || turn === ended) return undefined;
+    if (!turn || turn === endedTurn) return undefined;
     const path = `${pathOf("tasks", turn)}/messages`;
-    const sending = { method: "POST", body: { content, idempotency_key: randomKey() } };
+    const request = { method: "POST", body: { content, idempotency_key: randomKey() } };
 
     try {
-      return (await patiently(() => client.json<{ data: { id: string } }>(path, sending))).data.id;
+      return (await withRetries(() => client.json<{ data: { id: string } }>(path, request))).data.id;
     } catch (error) {
       if (!(error instanceof MusterError) || error.code !== "task_not_active") throw error;
       // The turn has just ended, and another may have begun.
-      ended = turn;
+      endedTurn = turn;
     }
   }
 }

@@ -7,9 +7,9 @@ import { InvalidRequest, MusterError, NotFound } from "../client/errors.js";
 import { randomKey, type Turn } from "../client/values.js";
 import type { Chunk } from "./fold.js";
 import { type LiveStatus, LOADED, LOADING, pause, repeat, type Update, useLive } from "./live.js";
-import { Progress, type Reading, type TaskProgress } from "./progress.js";
+import { Progress, type StreamPage, type TaskProgress } from "./progress.js";
 import { interrupted } from "./responses.js";
-import { patiently, type UserClient } from "./user-client.js";
+import { withRetries, type UserClient } from "./user-client.js";
 
 const ROUND_MS = 1_000;
 /** How many descendants one round reads. */
@@ -19,7 +19,7 @@ const RENDER_MS = 30;
 /** A browser allows six connections over HTTP/1.1, and a chat with its list uses three. Further tasks are polled. */
 const STREAMS_MAX = 2;
 
-let streams = 0;
+let openStreams = 0;
 
 /** The result of `useTask`. */
 export interface LiveTask extends LiveStatus {
@@ -44,7 +44,7 @@ export class Follower {
   readonly #update: Update<State>;
   readonly #statuses = { root: LOADING, descendants: LOADED };
   /** The last round in which each descendant was read. */
-  readonly #rounds = new Map<Progress, number>();
+  readonly #lastRounds = new Map<Progress, number>();
   #round = 0;
   #isLoaded = false;
 
@@ -65,20 +65,22 @@ export class Follower {
   }
 
   #reporter(source: "root" | "descendants"): (status: LiveStatus) => void {
-    return (status) => this.#show(source, status);
+    return (status) => this.#publish(source, status);
   }
 
-  #show(source: "root" | "descendants", status = LOADED): void {
+  #publish(source: "root" | "descendants", status = LOADED): void {
     this.#statuses[source] = status;
     const { root, descendants } = this.#statuses;
-    this.#update({ ...(root === LOADED ? descendants : root), task: this.#isLoaded ? this.#root.view() : undefined });
+    const shownStatus = root === LOADED ? descendants : root;
+    const task = this.#isLoaded ? this.#root.view() : undefined;
+    this.#update({ ...shownStatus, task });
   }
 
   async #read(progress: Progress): Promise<void> {
     let more = true;
     while (more) {
       try {
-        const { data } = await this.#client.json<{ data: Reading }>(streamPath(progress), { signal: this.#signal });
+        const { data } = await this.#client.json<{ data: StreamPage }>(streamPath(progress), { signal: this.#signal });
         progress.take(data);
         more = data.more;
       } catch (error) {
@@ -103,7 +105,7 @@ export class Follower {
     }
 
     this.#isLoaded = true;
-    this.#show("root");
+    this.#publish("root");
     return true;
   }
 
@@ -112,9 +114,9 @@ export class Follower {
     const root = this.#root;
     const signal = this.#signal;
     if (root.isComplete) return true;
-    if (streams < STREAMS_MAX) {
-      streams += 1;
-      await this.#readEvents().finally(() => (streams -= 1));
+    if (openStreams < STREAMS_MAX) {
+      openStreams += 1;
+      await this.#readEvents().finally(() => (openStreams -= 1));
     }
 
     // The status is fetched, because the stream's last event does not distinguish a failure from a cancellation.
@@ -126,27 +128,27 @@ export class Follower {
   async #readEvents(): Promise<void> {
     const root = this.#root;
     const signal = this.#signal;
-    const exchange = await this.#client.open(streamPath(root), { accept: "text/event-stream", signal });
+    const request = await this.#client.open(streamPath(root), { accept: "text/event-stream", signal });
 
-    for await (const events of exchange?.events() ?? []) {
+    for await (const events of request?.events() ?? []) {
       for (const { name, data } of events) {
         if (name === "stream.interrupted") throw interrupted();
         if (name === "stream.restart" && (JSON.parse(data) as { restored?: boolean }).restored) return root.startOver();
         if (name === "stream.chunk") root.add(JSON.parse(data) as Chunk);
       }
-      this.#show("root");
+      this.#publish("root");
       await pause(RENDER_MS, signal);
     }
   }
 
   /** Returns whether the whole tree has ended. */
   async #readDescendants(): Promise<boolean> {
-    const lastRound = (progress: Progress): number => this.#rounds.get(progress) ?? 0;
-    const due = this.#root.unread().sort((a, b) => lastRound(a) - lastRound(b));
+    const lastRound = (progress: Progress): number => this.#lastRounds.get(progress) ?? 0;
+    const unreadTasks = this.#root.unread().sort((a, b) => lastRound(a) - lastRound(b));
     this.#round += 1;
 
-    for (const progress of due.slice(0, ROUND_READS_MAX)) {
-      this.#rounds.set(progress, this.#round);
+    for (const progress of unreadTasks.slice(0, ROUND_READS_MAX)) {
+      this.#lastRounds.set(progress, this.#round);
       await this.#read(progress).catch((error: unknown) => {
         if (!(error instanceof NotFound)) throw error;
         // The task was deleted, so only its parent's `task` part about it remains.
@@ -155,7 +157,7 @@ export class Follower {
       });
     }
 
-    if (due.length > 0 || this.#statuses.descendants !== LOADED) this.#show("descendants");
+    if (unreadTasks.length > 0 || this.#statuses.descendants !== LOADED) this.#publish("descendants");
     if (this.#root.isComplete && this.#root.unread().length === 0) return true;
     await pause(ROUND_MS, this.#signal);
     return false;
@@ -183,7 +185,7 @@ export function useTask(client: UserClient, id: string | null | undefined): Live
           "invalid_payload",
         );
       }
-      await patiently(() => client.json(`${pathOf("tasks", id)}/${action}`, { method: "POST", body }));
+      await withRetries(() => client.json(`${pathOf("tasks", id)}/${action}`, { method: "POST", body }));
     };
 
     return {

@@ -76,7 +76,7 @@ export function useTasks<Task extends { id: string }>(
 
   const follow = useCallback(
     (signal: AbortSignal, update: Update<State<Task>>) =>
-      whileVisible(signal, (visible) => followTasks((reading) => latest.current(reading), visible, update)),
+      whileVisible(signal, (visible) => followTasks((readSignal) => latest.current(readSignal), visible, update)),
     [refreshes],
   );
 

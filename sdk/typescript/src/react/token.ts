@@ -25,36 +25,36 @@ function renewalTime(token: string): number {
 
 export class Token {
   readonly #key: Key;
-  #kept: string | undefined;
+  #cached: string | undefined;
   #renewalTime = Infinity;
   /** The running call of the token function, shared by all requests that need a token meanwhile. */
-  #asking: Promise<string> | undefined;
+  #pendingFetch: Promise<string> | undefined;
 
-  constructor(given: string | KeyFunction) {
-    this.#key = new Key(typeof given === "function" ? given : () => given, "token");
+  constructor(source: string | KeyFunction) {
+    this.#key = new Key(typeof source === "function" ? source : () => source, "token");
   }
 
   async current(): Promise<string> {
-    if (this.#kept !== undefined && Date.now() < this.#renewalTime) return this.#kept;
+    if (this.#cached !== undefined && Date.now() < this.#renewalTime) return this.#cached;
 
-    this.#asking ??= this.#ask().finally(() => (this.#asking = undefined));
-    return this.#asking;
+    this.#pendingFetch ??= this.#fetch().finally(() => (this.#pendingFetch = undefined));
+    return this.#pendingFetch;
   }
 
   /** Returns the token to use after Muster has rejected one. The result may be the same token. */
-  replace(refused: string): Promise<string> {
-    if (this.#kept === refused) this.#kept = undefined;
+  replace(rejected: string): Promise<string> {
+    if (this.#cached === rejected) this.#cached = undefined;
     return this.current();
   }
 
-  async #ask(): Promise<string> {
+  async #fetch(): Promise<string> {
     try {
-      this.#kept = await this.#key.current();
+      this.#cached = await this.#key.current();
     } catch (error) {
       if (error instanceof MusterError) throw error;
       throw new Unavailable(`The \`token\` function failed: ${String(error)}`, "token_unavailable");
     }
-    this.#renewalTime = renewalTime(this.#kept);
-    return this.#kept;
+    this.#renewalTime = renewalTime(this.#cached);
+    return this.#cached;
   }
 }

@@ -36,11 +36,11 @@ export function showsSameQuestions(shown: UIMessage, stored: UIMessage): boolean
     (state !== "approval-requested" || shownStates.get(toolCallId) !== "input-available");
   const isStored = ({ toolCallId, state }: Call): boolean => storedStates.get(toolCallId) === state;
 
-  const asked = callsIn(stored.parts).filter(isOpen);
+  const openCalls = callsIn(stored.parts).filter(isOpen);
   return (
     shown.id === stored.id &&
-    asked.length > 0 &&
-    asked.every(isShown) &&
+    openCalls.length > 0 &&
+    openCalls.every(isShown) &&
     callsIn(shown.parts).filter(isOpen).every(isStored)
   );
 }

@@ -4,11 +4,11 @@ import { backOff, headersWith } from "../client/api.js";
 import { Unauthorized, Unavailable } from "../client/errors.js";
 import { Client } from "../client/index.js";
 import { findUrl, type KeyFunction } from "../client/settings.js";
-import { Exchange } from "./responses.js";
+import { PendingRequest } from "./responses.js";
 import { Token } from "./token.js";
 
 /** How long a user's action is retried while Muster is unavailable. That is long enough for a node to restart. */
-const PATIENCE_MS = 20_000;
+const RETRY_FOR_MS = 20_000;
 
 /** The server URL and the token for an end user. */
 export interface UserClientOptions {
@@ -22,14 +22,14 @@ export interface UserClientOptions {
 }
 
 /** @internal */
-export interface Sending {
+export interface RequestOptions {
   method?: string;
   body?: object;
   accept?: string;
   signal?: AbortSignal | undefined;
 }
 
-let clients = 0;
+let clientCount = 0;
 
 /**
  * The connection to Muster for one end user. Pass this client to every hook.
@@ -40,7 +40,7 @@ let clients = 0;
 export class UserClient {
   readonly url: string;
   /** @internal */
-  readonly number = ++clients;
+  readonly number = ++clientCount;
   readonly #token: Token;
 
   constructor({ url, token }: UserClientOptions) {
@@ -55,18 +55,21 @@ export class UserClient {
   }
 
   /** Sends a request without retries. Returns `undefined` if the response has no body. @internal */
-  open(path: string, { method = "GET", body, accept, signal }: Sending = {}): Promise<Exchange | undefined> {
+  open(
+    path: string,
+    { method = "GET", body, accept, signal }: RequestOptions = {},
+  ): Promise<PendingRequest | undefined> {
     return this.#withToken(async (token) => {
-      const exchange = new Exchange(this.url + path, signal);
+      const request = new PendingRequest(this.url + path, signal);
       const headers = { ...headersWith(token), accept: accept ?? "application/json" };
-      const hasBody = await exchange.send({ method, headers, body: body ? JSON.stringify(body) : null });
-      return hasBody ? exchange : undefined;
+      const hasBody = await request.send({ method, headers, body: body ? JSON.stringify(body) : null });
+      return hasBody ? request : undefined;
     });
   }
 
   /** Sends a request without retries, and returns its JSON response. @internal */
-  async json<T>(path: string, sending: Sending = {}): Promise<T> {
-    return (await (await this.open(path, sending))?.json()) as T;
+  async json<T>(path: string, options: RequestOptions = {}): Promise<T> {
+    return (await (await this.open(path, options))?.json()) as T;
   }
 
   async #withToken<T>(send: (token: string) => Promise<T>): Promise<T> {
@@ -83,13 +86,13 @@ export class UserClient {
 }
 
 /** Retries an idempotent request while Muster is unavailable or overloaded. @internal */
-export async function patiently<T>(request: () => Promise<T>): Promise<T> {
-  const end = performance.now() + PATIENCE_MS;
+export async function withRetries<T>(request: () => Promise<T>): Promise<T> {
+  const deadline = performance.now() + RETRY_FOR_MS;
   for (let failures = 1; ; failures += 1) {
     try {
       return await request();
     } catch (error) {
-      if (!(error instanceof Unavailable) || performance.now() + Number(error.details.retry_after_ms ?? 0) > end) {
+      if (!(error instanceof Unavailable) || performance.now() + Number(error.details.retry_after_ms ?? 0) > deadline) {
         throw error;
       }
       await backOff(failures, error);

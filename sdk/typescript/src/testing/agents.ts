@@ -32,8 +32,11 @@ async function actAs(operator: Api, user: string): Promise<Api> {
  * @internal
  */
 export async function openToEverybody(operator: Api, key: string): Promise<void> {
-  const own = new Api({ url: operator.url, key }, "MUSTER_KEY");
-  const { id, owner_user_id } = await own.request<{ id: string; owner_user_id: string }>("GET", "/api/v1/agents/me");
+  const agentApi = new Api({ url: operator.url, key }, "MUSTER_KEY");
+  const { id, owner_user_id } = await agentApi.request<{ id: string; owner_user_id: string }>(
+    "GET",
+    "/api/v1/agents/me",
+  );
   const owner = await actAs(operator, owner_user_id);
   await owner.request("PUT", `/api/v1/agents/${id}`, { visible_to: "everybody", takes_work_from: "everybody" });
 }

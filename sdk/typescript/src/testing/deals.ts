@@ -7,7 +7,7 @@ import { readNegotiation } from "../worker/negotiator.js";
  * Returns when the negotiation or vote expires, or 0 if an event is already on its way. `api` must have the key of the
  * agent that opened it.
  */
-export async function nextNewsMs(api: Api, id: string): Promise<number> {
+export async function nextDealEventMs(api: Api, id: string): Promise<number> {
   const negotiation = await readNegotiation(api, id);
   if (negotiation) {
     const { status, offers, client_agent_id, expires_at } = negotiation;

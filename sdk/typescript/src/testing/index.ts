@@ -20,20 +20,20 @@ import type { Amount } from "../client/options.js";
 import type { Accepted, Parsed, Schema } from "../client/schema.js";
 import type { TaskType } from "../client/task-type.js";
 import type { Json, Part, Question } from "../client/values.js";
-import { now, skipped } from "../worker/clock.js";
+import { now, clockOffset } from "../worker/clock.js";
 import type { Handler } from "../worker/consumer.js";
 import { awaitedLater } from "../worker/errors.js";
 import type { Worker } from "../worker/worker.js";
 import { createAgent, newSigningKey, openToEverybody, type TestAgent } from "./agents.js";
 import { describeChanges, Ledger } from "./ledger.js";
 import { TemporaryNode } from "./temporary-node.js";
-import { Controls, type StandIns, type TaskRow, TestWorker } from "./test-worker.js";
+import { TestControls, type StepMocks, type TaskRow, TestWorker } from "./test-worker.js";
 
 export type { CheckedTask, TestAgent };
 
 const POLL_MS = 10;
 /** The types of the parts that are not the handler's own output. */
-const SERVERS_PARTS = ["step", "wait", "answer", "task"];
+const SERVER_PART_TYPES = ["step", "wait", "answer", "task"];
 
 /** The options of `TestServer.start`. */
 export interface TestServerOptions {
@@ -86,14 +86,14 @@ function bodiesOf(name: string, bodies: unknown[]): unknown[] {
 }
 
 function inOrder(answers: unknown[]): (question: Question) => unknown {
-  const left = [...answers];
+  const remaining = [...answers];
   return ({ prompt }) => {
-    if (left.length === 0) {
+    if (remaining.length === 0) {
       throw new Error(
         `no answer is left for the question '${prompt}'. Add another answer to the test's \`answers\` option`,
       );
     }
-    return left.shift();
+    return remaining.shift();
   };
 }
 
@@ -125,10 +125,10 @@ const describe = ({ waiting, capability }: TaskRow): string =>
 const ownId = async (api: Api): Promise<string> => (await api.request<{ id: string }>("GET", "/api/v1/agents/me")).id;
 
 async function until(node: TemporaryNode, ms: number, condition: () => unknown, what: () => string): Promise<void> {
-  const end = performance.now() + ms;
+  const deadline = performance.now() + ms;
   while (!(await condition())) {
     if (node.failure) throw node.failure;
-    if (performance.now() > end) throw new Error(`timed out while waiting for ${what()}`);
+    if (performance.now() > deadline) throw new Error(`timed out while waiting for ${what()}`);
     await sleep(POLL_MS);
   }
 }
@@ -150,10 +150,10 @@ export class TestServer {
   readonly #api: Api;
   readonly #operator: Api;
   readonly #ledger: Ledger;
-  readonly #controls = new Controls();
+  readonly #controls = new TestControls();
   readonly #serving = new Map<Worker, Promise<unknown>>();
   readonly #starts: Promise<void>[] = [];
-  #opening: Promise<void> | undefined;
+  #publishingAgent: Promise<void> | undefined;
   #workersFailure: Error | undefined;
 
   /** Starts a node with an empty store. */
@@ -192,7 +192,7 @@ export class TestServer {
    * Used by the framework comparison tests, which crash a whole conversation and measure the store.
    * @internal
    */
-  get internals(): { controls: Controls; folder: string } {
+  get internals(): { controls: TestControls; folder: string } {
     return { controls: this.#controls, folder: this.#node.folder };
   }
 
@@ -204,8 +204,8 @@ export class TestServer {
     const micros = toMicros(balance, "`balance`");
     const agent = await createAgent(this.#operator, name, did ?? `did:test:${encodeURIComponent(name)}`);
     await this.#ledger.adjust(agent.id, micros);
-    this.#opening ??= openToEverybody(this.#operator, this.#workerKey);
-    await this.#opening;
+    this.#publishingAgent ??= openToEverybody(this.#operator, this.#workerKey);
+    await this.#publishingAgent;
     return agent;
   }
 
@@ -236,15 +236,15 @@ export class TestServer {
    */
   serve(worker: Worker, { agent, children = {}, steps = {} }: ServeOptions = {}): Promise<void> {
     const { MUSTER_KEY: key, MUSTER_SIGNING_KEY: signingKey } = (agent ?? this).env;
-    const standIns = new Map<string, unknown>(Object.entries(steps)) as StandIns;
+    const stepMocks = new Map<string, unknown>(Object.entries(steps)) as StepMocks;
     const { name } = worker.options;
-    const serving = new TestWorker({ url: this.url, key, signingKey, name }, this.#controls, standIns);
+    const serving = new TestWorker({ url: this.url, key, signingKey, name }, this.#controls, stepMocks);
     for (const [capability, handler] of Object.entries(children)) serving.task(capability, handler);
 
     for (const [capability, real] of worker.registrations) {
-      const standIn = serving.registrations.get(capability);
+      const mock = serving.registrations.get(capability);
       const { terms, isTrigger } = real;
-      serving.registrations.set(capability, standIn ? { ...standIn, terms, isTrigger } : real);
+      serving.registrations.set(capability, mock ? { ...mock, terms, isTrigger } : real);
     }
 
     this.#serving.set(
@@ -291,9 +291,9 @@ export class TestServer {
     // Task ids sort by creation time, so a cleanup with a lower id belongs to an earlier run.
     const isSleepingCleanup = ({ id }: TaskRow): boolean => id > task.id && cleanups.has(id) && wakesMs.has(id);
     for (;;) {
-      const { tasks, firstWakeMs } = await this.#settle();
-      const own = tasks.find(({ id }) => id === task.id) ?? tasks.find(isSleepingCleanup);
-      if (!own) return this.#outcomeOf(task);
+      const { tasks, firstWakeMs } = await this.#waitUntilParked();
+      const overrides = tasks.find(({ id }) => id === task.id) ?? tasks.find(isSleepingCleanup);
+      if (!overrides) return this.#outcomeOf(task);
 
       const [question] = await task.questions();
       if (question) {
@@ -304,7 +304,7 @@ export class TestServer {
         await this.#advanceTo(firstWakeMs);
       } else {
         throw new Error(
-          `the task waits for ${own.waiting_for.join(" and ")}, but nothing in this test can end that wait. If ` +
+          `the task waits for ${overrides.waiting_for.join(" and ")}, but nothing in this test can end that wait. If ` +
             "the task waits for an event, supply the event in the `events` option",
         );
       }
@@ -340,20 +340,21 @@ export class TestServer {
       );
     }
 
-    for (let number = 1; ; number += 1) {
+    for (let crashPoint = 1; ; crashPoint += 1) {
       await this.#ledger.undo(expectedChanges);
       const before = await this.#ledger.read();
-      controls.crashAt(number);
-      const own = options.conversation === undefined ? {} : { conversation: `${options.conversation}-crash-${number}` };
+      controls.crashAt(crashPoint);
+      const overrides =
+        options.conversation === undefined ? {} : { conversation: `${options.conversation}-crash-${crashPoint}` };
 
-      const outcome = await this.run(target as TaskType, input, { ...options, ...own })
+      const outcome = await this.run(target as TaskType, input, { ...options, ...overrides })
         .catch((cause: Error) => {
           throw new Error(`${controls.describeRun()}, the task failed: ${cause.message}`, { cause });
         })
         .finally(() => (controls.countdown = 0));
 
       if (!isDeepStrictEqual(comparable(outcome), comparable(expected))) {
-        const change = [expected, outcome].map((one) => JSON.stringify(comparable(one))).join(" became ");
+        const change = [expected, outcome].map((run) => JSON.stringify(comparable(run))).join(" became ");
         throw new Error(`${controls.describeRun()}, ${change}`);
       }
 
@@ -378,7 +379,7 @@ export class TestServer {
     worker: Worker,
     { added = {}, agent }: { added?: Record<string, unknown>; agent?: TestAgent } = {},
   ): Promise<CheckedTask[]> {
-    await this.#settle();
+    await this.#waitUntilParked();
     const check = new Check([...worker.registrations.values()], new Map(Object.entries(added)), this.#timeoutMs);
     return check.run([new ReadOnlyApi({ url: this.url, key: (agent ?? this).env.MUSTER_KEY }, "MUSTER_KEY")]);
   }
@@ -388,7 +389,7 @@ export class TestServer {
    * time, Muster processes them in chronological order.
    */
   async skip(ms: number): Promise<void> {
-    const { firstWakeMs } = await this.#settle();
+    const { firstWakeMs } = await this.#waitUntilParked();
     await this.#skipUntil(now() + ms, firstWakeMs);
   }
 
@@ -401,7 +402,7 @@ export class TestServer {
     { user, answers = [], events = {} }: ScheduleOwner & Pick<RunOptions, "answers" | "events"> = {},
   ): Promise<Outcome> {
     const unsent = unsentOf(events);
-    const { firstWakeMs } = await this.#settle();
+    const { firstWakeMs } = await this.#waitUntilParked();
     const { next_times: times, paused } = await this.client.getSchedule(name, { user });
     const [dueAt] = times;
     if (!dueAt) throw new Error(`the schedule '${name}' ${paused ? "is paused" : "has no future run"}`);
@@ -427,13 +428,13 @@ export class TestServer {
     for (const worker of this.#serving.keys()) worker.stop();
     await Promise.all(this.#serving.values());
     await this.#node.remove();
-    skipped.ms = 0;
+    clockOffset.ms = 0;
   }
 
   async #outcomeOf(task: TaskHandle): Promise<Outcome> {
     const result: unknown = await task.result();
     const { parts } = await this.#api.turn(task.id);
-    const written = parts.filter(({ type }) => !SERVERS_PARTS.includes(type));
+    const written = parts.filter(({ type }) => !SERVER_PART_TYPES.includes(type));
     let text = "";
     for await (const piece of task.textStream()) text += piece;
     return { result, text, parts: written, task };
@@ -443,10 +444,10 @@ export class TestServer {
    * Waits until all open tasks are parked (waiting without a worker), and returns them with the earliest time at which
    * one wakes.
    */
-  async #settle(): Promise<{ tasks: TaskRow[]; firstWakeMs: number }> {
+  async #waitUntilParked(): Promise<{ tasks: TaskRow[]; firstWakeMs: number }> {
     let tasks: TaskRow[] = [];
     let wakesMs = this.#controls.wakesMs;
-    let newsMs = Infinity;
+    let dealEventMs = Infinity;
     const busy = (): TaskRow[] => tasks.filter((task) => !this.#controls.isParked(task));
 
     const hasSettled = async (): Promise<boolean> => {
@@ -460,8 +461,8 @@ export class TestServer {
       tasks = await this.#operator.list<TaskRow>("/api/v1/admin/tasks?status=open");
       if (busy().length > 0) return false;
 
-      newsMs = await this.#controls.firstNewsMs(tasks);
-      if (newsMs <= now()) return false;
+      dealEventMs = await this.#controls.firstDealEventMs(tasks);
+      if (dealEventMs <= now()) return false;
 
       // The list is stale if a worker has taken or parked a task meanwhile.
       return (
@@ -477,7 +478,7 @@ export class TestServer {
     );
 
     const firstWakeMs = tasks.reduce((first, { id }) => Math.min(first, wakesMs.get(id) ?? Infinity), Infinity);
-    return { tasks, firstWakeMs: Math.min(firstWakeMs, newsMs) };
+    return { tasks, firstWakeMs: Math.min(firstWakeMs, dealEventMs) };
   }
 
   /** Sends one event that a task of this run waits for. Returns whether there was one. */
@@ -505,7 +506,7 @@ export class TestServer {
   }
 
   async #skipUntil(endMs: number, firstWakeMs: number): Promise<void> {
-    for (let wakeMs = firstWakeMs; ; wakeMs = (await this.#settle()).firstWakeMs) {
+    for (let wakeMs = firstWakeMs; ; wakeMs = (await this.#waitUntilParked()).firstWakeMs) {
       const times = (await this.#schedules()).flatMap(({ next_times }) => next_times);
       const nextMs = times.reduce((first, time) => Math.min(first, Date.parse(time)), wakeMs);
       await this.#advanceTo(Math.min(nextMs, endMs));
@@ -515,7 +516,7 @@ export class TestServer {
 
   async #advanceTo(ms: number): Promise<void> {
     const stepMs = Math.max(0, Math.ceil(ms - now()));
-    skipped.ms += stepMs;
+    clockOffset.ms += stepMs;
     await this.#operator.request("POST", "/api/v1/admin/drills/clock", { advance_ms: stepMs });
   }
 }

@@ -51,9 +51,11 @@ export class Ledger {
     const after = await this.read();
     const changes: Balances = new Map();
     for (const [id, { name }] of new Map([...before, ...after])) {
-      const of = (field: "available" | "held"): bigint =>
+      const changeOf = (field: "available" | "held"): bigint =>
         (after.get(id)?.[field] ?? 0n) - (before.get(id)?.[field] ?? 0n);
-      if (of("available") || of("held")) changes.set(id, { name, available: of("available"), held: of("held") });
+      if (changeOf("available") || changeOf("held")) {
+        changes.set(id, { name, available: changeOf("available"), held: changeOf("held") });
+      }
     }
     return changes;
   }

@@ -6,14 +6,14 @@ import type { Fields } from "../client/values.js";
 import { now } from "../worker/clock.js";
 import { Consumer } from "../worker/consumer.js";
 import { DEAL_PREFIX } from "../worker/events.js";
-import type { News } from "../worker/outcomes.js";
+import type { AgentEvent } from "../worker/outcomes.js";
 import type { StepRecord } from "../worker/records.js";
-import { nameOf, type Settings, type WorkerOptions } from "../worker/settings.js";
+import { workerName, type WorkerSettings, type WorkerOptions } from "../worker/settings.js";
 import type { Action, Claim } from "../worker/transport.js";
 import { Worker } from "../worker/worker.js";
-import { nextNewsMs } from "./deals.js";
+import { nextDealEventMs } from "./deals.js";
 
-export type StandIns = ReadonlyMap<string, (...args: unknown[]) => unknown>;
+export type StepMocks = ReadonlyMap<string, (...args: unknown[]) => unknown>;
 
 /** A task in the operator's list. */
 export interface TaskRow {
@@ -36,7 +36,7 @@ interface Timing {
 }
 
 /** The state that a test shares with its workers. */
-export class Controls {
+export class TestControls {
   /** Counts commits down. The worker crashes at the commit that brings it to 0. */
   countdown = 0;
   crashedAt = "";
@@ -57,7 +57,7 @@ export class Controls {
 
   /** The tasks whose handlers are running. */
   running(): TaskRow[] {
-    const tasks = this.consumers.flatMap((consumer) => consumer.heldTasks);
+    const tasks = this.consumers.flatMap((consumer) => consumer.claimedTasks);
     return tasks.map(({ id, capability }) => ({
       id,
       capability,
@@ -68,16 +68,16 @@ export class Controls {
   }
 
   /** Returns when the server will next wake one of these tasks because of a negotiation or a vote. */
-  async firstNewsMs(tasks: TaskRow[]): Promise<number> {
+  async firstDealEventMs(tasks: TaskRow[]): Promise<number> {
     const times = tasks.flatMap(({ id }) => {
       const names = this.awaitedEvents.get(id)?.filter((name) => name.startsWith(DEAL_PREFIX)) ?? [];
-      return names.map((name) => nextNewsMs(this.apis.get(id) as Api, name.slice(DEAL_PREFIX.length)));
+      return names.map((name) => nextDealEventMs(this.apis.get(id) as Api, name.slice(DEAL_PREFIX.length)));
     });
     return Math.min(...(await Promise.all(times)));
   }
 
-  crashAt(number: number): void {
-    this.countdown = number;
+  crashAt(attemptNumber: number): void {
+    this.countdown = attemptNumber;
     this.crashedAt = "";
   }
 
@@ -86,7 +86,7 @@ export class Controls {
   }
 
   /** Records, from a worker's request, when its task wakes by itself and which events it waits for. */
-  noteTimes({
+  recordWaits({
     task_id,
     questions = [],
     expires_ms,
@@ -115,8 +115,8 @@ export class TestWorker extends Worker {
 
   constructor(
     options: WorkerOptions,
-    readonly controls: Controls,
-    readonly standIns: StandIns,
+    readonly controls: TestControls,
+    readonly stepMocks: StepMocks,
   ) {
     super(options);
   }
@@ -125,8 +125,8 @@ export class TestWorker extends Worker {
    * Ignores the environment, because a deployment's variables must not make a test open a port or wait for a drain.
    * @internal
    */
-  protected override settings(): Settings {
-    return { name: nameOf(this.options), drainMs: 0, probe: undefined };
+  protected override settings(): WorkerSettings {
+    return { name: workerName(this.options), drainMs: 0, probe: undefined };
   }
 
   /** Whether its handlers are declared and online. */
@@ -136,7 +136,7 @@ export class TestWorker extends Worker {
 
   /** @internal */
   protected override consumer(...args: ConstructorParameters<typeof Consumer>): Consumer {
-    const consumer = new TestConsumer(this.controls, this.standIns, ...args);
+    const consumer = new TestConsumer(this.controls, this.stepMocks, ...args);
     this.#consumers.push(consumer);
     return consumer;
   }
@@ -144,8 +144,8 @@ export class TestWorker extends Worker {
 
 class TestConsumer extends Consumer {
   constructor(
-    readonly controls: Controls,
-    readonly standIns: StandIns,
+    readonly controls: TestControls,
+    readonly stepMocks: StepMocks,
     ...args: ConstructorParameters<typeof Consumer>
   ) {
     super(...args);
@@ -163,11 +163,11 @@ class TestConsumer extends Consumer {
       controls.countdown -= 1;
       if (controls.countdown === 0) return this.#crash(payload, records);
     }
-    controls.noteTimes(payload);
+    controls.recordWaits(payload);
     return super.send(action, payload);
   }
 
-  override onEvent(event: string, payload: News & Partial<Claim>): void {
+  override onEvent(event: string, payload: AgentEvent & Partial<Claim>): void {
     if (event === "task.assigned") {
       this.controls.claims += 1;
       if (payload.task?.outcome) this.controls.cleanups.add(payload.task.id);
@@ -181,12 +181,12 @@ class TestConsumer extends Consumer {
    * Simulates a crash by dropping the commit and interrupting the attempt. The release stands in for the expiry of a
    * dead worker's claim.
    */
-  #crash({ task_id, attempt: number }: Fields, records: StepRecord[]): Promise<unknown> {
+  #crash({ task_id, attempt: attemptNumber }: Fields, records: StepRecord[]): Promise<unknown> {
     const attempt = this.attemptAt(task_id as string);
     const record = records.findLast(({ kind }) => kind !== "handler");
-    const place = record ? `the ${record.kind} '${record.name}'` : "the end";
-    this.controls.crashedAt = `${place} of '${attempt?.task.capability}'`;
+    const location = record ? `the ${record.kind} '${record.name}'` : "the end";
+    this.controls.crashedAt = `${location} of '${attempt?.task.capability}'`;
     attempt?.interrupt("lost", { isLost: true });
-    return super.send("release", { task_id, attempt: number, delay_ms: 0 });
+    return super.send("release", { task_id, attempt: attemptNumber, delay_ms: 0 });
   }
 }

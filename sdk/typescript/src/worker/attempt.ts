@@ -17,50 +17,50 @@ import { Inboxes } from "./inboxes.js";
 import { languageError } from "./language.js";
 import { Notifier } from "./notifier.js";
 import type { Output } from "./outbox.js";
-import { type News, Outcomes } from "./outcomes.js";
-import type { Changes, StepRecord } from "./records.js";
+import { type AgentEvent, Outcomes } from "./outcomes.js";
+import type { RecordChanges, StepRecord } from "./records.js";
 import { Replay } from "./replay.js";
 import type { Operation, Scope, Wait } from "./scope.js";
 import { reasonOfStatus, type StopReason } from "./stop-reason.js";
-import { type Action, type Claim, refusalOf, type Transport, type UsageAnswer } from "./transport.js";
+import { type Action, type Claim, withStepName, type Transport, type UsageResponse } from "./transport.js";
 
 const YIELD_AFTER_MS = 10;
 /**
  * A step whose arguments match no record waits this long for other steps of the same name, whose arrival would show
  * that their order varies. An attempt makes only a limited number of such waits in vain.
  */
-const NAMESAKES_MS = 1_000;
-const NAMESAKE_WAITS_MAX = 2;
+const SAME_NAME_WAIT_MS = 1_000;
+const SAME_NAME_WAITS_MAX = 2;
 /** A step that has run this long is recorded before it ends, so that people can see its progress. */
 const LONG_STEP_MS = 2_000;
 /** The server checks the budgets when it grants a claim. The first steps can rely on that check for this long. */
-const HAS_ROOM_MS = 20;
+const CLAIM_BUDGET_CHECK_MS = 20;
 
 /** Identifies the attempt, the scope and the try of that scope in which the calling code runs. */
-interface Place {
+interface HandlerContext {
   attempt: Attempt;
   scope: Scope;
   generation: number;
 }
 
 /** @internal Its type must stay out of the declarations, which projects without Node's types also load. */
-export const currentPlace = new AsyncLocalStorage<Place>();
+export const currentContext = new AsyncLocalStorage<HandlerContext>();
 
 /** Adds a line to the log of the task whose handler is running. Outside a handler, it does nothing. */
 export function logToTask(level: string, message: () => string): void {
-  const { attempt, scope } = currentPlace.getStore() ?? {};
+  const { attempt, scope } = currentContext.getStore() ?? {};
   if (attempt && !attempt.hasEnded) attempt.replay.logs.add(attempt.replay.nearestOpen(scope), level, message(), now());
 }
 
 /** Prints one of the library's own warnings, without adding it to the log of the current task. */
-export const warn = (text: string): void => currentPlace.exit(() => console.warn(text));
+export const warn = (text: string): void => currentContext.exit(() => console.warn(text));
 
-const warned = new Set<string>();
+const loggedWarnings = new Set<string>();
 
 /** Logs a warning unless this process has already logged the same text. */
 export function warnOnce(text: string): void {
-  if (!warned.has(text)) warn(text);
-  warned.add(text);
+  if (!loggedWarnings.has(text)) warn(text);
+  loggedWarnings.add(text);
 }
 
 export class Attempt {
@@ -100,28 +100,28 @@ export class Attempt {
   /** True once the handler has thrown. Its parallel branches then cannot start new operations. */
   isFailing = false;
   /** An error that fails the task even if the handler catches it. */
-  fault: Error | undefined;
+  fatalError: Error | undefined;
   /** True if the response to the last usage report said that a budget is spent. */
-  isSpent = false;
+  isBudgetSpent = false;
   /** The highest `order` among the records that this task inherited as the retry of an earlier task. */
   lastInheritedOrder = 0;
   /** How long the task is to sleep, if `parkFor` has interrupted the handler. */
   sleepMs: number | undefined;
   readonly #hasBudget: boolean;
-  readonly #hasRoomUntil: number;
+  readonly #budgetCheckedUntil: number;
   readonly #isReplay: boolean;
   readonly #recordsError: Error | undefined;
-  #saved: Claim | undefined;
+  #unloadedClaim: Claim | undefined;
   #isLost = false;
-  #isRefused = false;
+  #wasRequestRejected = false;
   #yieldedAt = 0;
-  #isAnchored = false;
-  #namesakeWaits = 0;
+  #isStartDeterministic = false;
+  #sameNameWaits = 0;
   readonly #wakers = new Map<Scope, () => void>();
   /** The operations that wait for the server to store their commit, ordered by commit number. */
   readonly #committing: { commitNumber: number; scope: Scope }[] = [];
   /** The operations that cannot commit yet, because another branch has unfinished output in the stream. */
-  readonly #blocked = new Set<Scope>();
+  readonly #blockedFromCommit = new Set<Scope>();
   readonly #stepControllers = new Map<Scope, AbortController>();
 
   constructor(
@@ -134,12 +134,12 @@ export class Attempt {
     this.hasEarlierOutput = claim.last_seq > 0;
     this.hasMoved = claim.moved ?? false;
     this.#hasBudget = claim.check_budget ?? false;
-    this.#hasRoomUntil = claim.has_room ? performance.now() + HAS_ROOM_MS : 0;
+    this.#budgetCheckedUntil = claim.has_room ? performance.now() + CLAIM_BUDGET_CHECK_MS : 0;
     this.#isReplay = (claim.attempt ?? 1) > 1 || Boolean(claim.records);
     this.#recordsError = claim.recordsError;
     this.outcomes = new Outcomes(this);
     this.replay = new Replay({}, claim.attempt ?? 1, serverClock((claim.task as { updated_at?: string }).updated_at));
-    this.#saved = claim;
+    this.#unloadedClaim = claim;
   }
 
   get api(): Api {
@@ -153,14 +153,14 @@ export class Attempt {
 
   /** Whether a step has to check the budget with the server before it starts. */
   get checksBudget(): boolean {
-    const hasRoom = this.replay.records.lastOrder === 0 && performance.now() < this.#hasRoomUntil;
-    return (this.#hasBudget && !hasRoom) || this.isSpent;
+    const isCoveredByClaim = this.replay.records.lastOrder === 0 && performance.now() < this.#budgetCheckedUntil;
+    return (this.#hasBudget && !isCoveredByClaim) || this.isBudgetSpent;
   }
 
   /** Loads the task's step records, including the pages that did not fit into the claim. */
   async load(): Promise<void> {
-    const { records: first, checkpoint } = this.#saved ?? {};
-    this.#saved = undefined;
+    const { records: first, checkpoint } = this.#unloadedClaim ?? {};
+    this.#unloadedClaim = undefined;
     if (!first && !checkpoint) return;
 
     const records = first ? await this.outcomes.readRecords(first) : [];
@@ -176,8 +176,8 @@ export class Attempt {
     }
   }
 
-  onEvent(event: string, news: News): void {
-    this.outcomes.onEvent(event, news);
+  onEvent(event: string, payload: AgentEvent): void {
+    this.outcomes.onEvent(event, payload);
   }
 
   /** Ends the attempt. From now on, the task's methods throw `Interrupted`. */
@@ -204,7 +204,7 @@ export class Attempt {
     this.interrupt("parked");
   }
 
-  reportUsage(report: Fields): Promise<UsageAnswer> {
+  reportUsage(report: Fields): Promise<UsageResponse> {
     return this.api.request("POST", `${pathOf("tasks", this.task.id)}/usage`, report);
   }
 
@@ -214,17 +214,17 @@ export class Attempt {
 
   /** Returns the scope in which the caller runs. Throws `Interrupted` if that scope or its try has ended. */
   scope(): Scope {
-    const place = currentPlace.getStore();
-    const own = place?.attempt === this ? place : undefined;
-    this.throwIfEnded(own?.scope);
-    if (own && own.generation !== own.scope.generation) throw new Interrupted();
-    return this.replay.nearestOpen(own?.scope);
+    const context = currentContext.getStore();
+    const ownContext = context?.attempt === this ? context : undefined;
+    this.throwIfEnded(ownContext?.scope);
+    if (ownContext && ownContext.generation !== ownContext.scope.generation) throw new Interrupted();
+    return this.replay.nearestOpen(ownContext?.scope);
   }
 
   /** Runs the handler, or one try of a step's function. */
   runIn<T>(scope: Scope, work: () => T): T {
-    this.#anchor();
-    return currentPlace.run({ attempt: this, scope, generation: scope.generation }, work);
+    this.#markStartDeterministic();
+    return currentContext.run({ attempt: this, scope, generation: scope.generation }, work);
   }
 
   // Runs `work` as a new operation, and passes it the record that an earlier attempt stored for the operation, if any.
@@ -242,32 +242,32 @@ export class Attempt {
     }
     if (this.isFailing && parent === replay.root) throw new Interrupted();
 
-    const isAnchored = this.#isAnchored;
-    const scope = replay.enter(parent, operation, isAnchored);
-    this.#anchor();
+    const isStartDeterministic = this.#isStartDeterministic;
+    const scope = replay.enter(parent, operation, isStartDeterministic);
+    this.#markStartDeterministic();
     this.changed.notify();
 
     try {
-      const isRecognised = replay.recognise(scope, false);
+      const isMatched = replay.matchRecord(scope, false);
       // All branches that start together must be registered before any of them writes output or ends.
       await Promise.resolve();
-      if (!isRecognised) await this.#recogniseLater(scope, isAnchored);
+      if (!isMatched) await this.#matchRecordLater(scope, isStartDeterministic);
       this.throwIfEnded(scope);
       return await work(scope, replay.records.get(scope.key));
     } catch (error) {
       if (error instanceof ReplayDiverged) this.failWith(error);
       throw error;
     } finally {
-      while (!this.hasEnded && !replay.mayLeave(scope)) await this.#woken(scope);
+      while (!this.hasEnded && !replay.mayLeave(scope)) await this.#untilWoken(scope);
       replay.leave(scope);
       this.#stepControllers.delete(scope);
-      this.#anchor();
+      this.#markStartDeterministic();
       this.#afterLeaving();
     }
   }
 
   /** Signals and wakes operations that have been aborted, because they lost a race or their step's try ended. */
-  aborted(scopes: Scope[], reason: Error = new Interrupted()): void {
+  signalAborted(scopes: Scope[], reason: Error = new Interrupted()): void {
     for (const scope of scopes) {
       this.#stepControllers.get(scope)?.abort(reason);
       this.#stepControllers.delete(scope);
@@ -288,7 +288,7 @@ export class Attempt {
   async until(scope: Scope, condition: () => unknown): Promise<void> {
     this.throwIfEnded(scope);
     while (!condition()) {
-      await this.#woken(scope);
+      await this.#untilWoken(scope);
       this.throwIfEnded(scope);
     }
   }
@@ -309,15 +309,15 @@ export class Attempt {
     if (condition()) return;
 
     this.replay.setWait(scope, wait);
-    const { contender } = scope;
+    const { participant } = scope;
 
     // In a replay, a child that is being created may turn out to exist and to have ended.
-    const isCall = this.#isReplay && contender?.kind === "call";
-    if (contender) contender.hasNews = () => condition() || (isCall && this.children.isSending);
+    const isCall = this.#isReplay && participant?.kind === "call";
+    if (participant) participant.mayHaveEnded = () => condition() || (isCall && this.children.isSending);
     this.changed.notify();
 
     await this.until(scope, condition);
-    if (contender) contender.hasNews = undefined;
+    if (participant) participant.mayHaveEnded = undefined;
     this.replay.setWait(scope, undefined);
     this.changed.notify();
   }
@@ -329,7 +329,7 @@ export class Attempt {
   write(output: Output): Promise<void> {
     let scope: Scope;
     try {
-      scope = currentPlace.getStore()?.attempt === this ? this.scope() : this.#scopeOfOutsideWrite();
+      scope = currentContext.getStore()?.attempt === this ? this.scope() : this.#scopeOfOutsideWrite();
     } catch (error) {
       return awaitedLater(Promise.reject(error as Error));
     }
@@ -342,7 +342,7 @@ export class Attempt {
 
     // A handler that awaits nothing else must not starve the connection.
     this.#yieldedAt = performance.now();
-    return nextTurn().then(() => this.#anchor());
+    return nextTurn().then(() => this.#markStartDeterministic());
   }
 
   /**
@@ -351,32 +351,32 @@ export class Attempt {
    */
   async commit(scope: Scope, write: () => string[]): Promise<void> {
     if (!this.replay.mayCommit(scope)) {
-      this.#blocked.add(scope);
+      this.#blockedFromCommit.add(scope);
       // The branch that blocks this one may have to end an operation first.
       this.replay.setOrder(scope, undefined);
       this.#afterLeaving();
       await this.until(scope, () => {
         if (this.replay.mayCommit(scope)) return true;
-        this.#blocked.add(scope);
+        this.#blockedFromCommit.add(scope);
         return false;
       });
     }
 
     this.throwIfEnded(scope);
-    const number = this.replay.commit(scope, write());
+    const commitNumber = this.replay.commit(scope, write());
     this.#wakeBlocked();
-    await this.#stored(scope, number);
+    await this.#untilStored(scope, commitNumber);
   }
 
   /** Commits that an operation has begun to wait. */
-  begin(scope: Scope, changes: Changes, part?: Part): Promise<void> {
-    if (part) scope.held.push(part);
+  commitWaiting(scope: Scope, changes: RecordChanges, part?: Part): Promise<void> {
+    if (part) scope.buffered.push(part);
     return this.commit(scope, () => [this.replay.record(scope, { ...changes, status: "waiting" }).key]);
   }
 
   /** Commits an operation's end. */
-  finish(scope: Scope, changes: Changes, part?: Part): Promise<void> {
-    if (part) scope.held.push(part);
+  finish(scope: Scope, changes: RecordChanges, part?: Part): Promise<void> {
+    if (part) scope.buffered.push(part);
     return this.commit(scope, () => [this.replay.finish(scope, changes).key]);
   }
 
@@ -397,12 +397,12 @@ export class Attempt {
   /** Stores the pending records without making any output final. The total `charged` is sent in the same request. */
   save(scope: Scope, charged?: string): Promise<void> {
     this.#wakeBlocked();
-    return this.#stored(scope, this.replay.save(charged));
+    return this.#untilStored(scope, this.replay.save(charged));
   }
 
   // Flags the records in this scope that the replay has not reached, and warns about them.
-  reportLeftBehind(scope: Scope): void {
-    const names = this.replay.leaveBehind(scope).map(({ name, key }) => `'${name || key}'`);
+  reportUnreachedRecords(scope: Scope): void {
+    const names = this.replay.flagUnreached(scope).map(({ name, key }) => `'${name || key}'`);
     if (names.length === 0) return;
     const advice = "If you renamed a step, set `formerly` to its former name. Otherwise the step runs again.";
     warn(
@@ -427,14 +427,14 @@ export class Attempt {
   async send(action: Action, fields: Fields = {}): Promise<void> {
     if (this.#isLost) return;
     this.sentAt = performance.now();
-    await this.endingIfLost(this.transport.send(action, { ...this.claim, ...fields }));
+    await this.interruptIfClaimLost(this.transport.send(action, { ...this.claim, ...fields }));
   }
 
   /**
    * Returns the response to a request that needs the claim. If the claim is lost, it interrupts the attempt and returns
    * `undefined`.
    */
-  async endingIfLost<T>(request: Promise<T>): Promise<T | undefined> {
+  async interruptIfClaimLost<T>(request: Promise<T>): Promise<T | undefined> {
     try {
       return await request;
     } catch (error) {
@@ -449,7 +449,7 @@ export class Attempt {
     const { replay } = this;
     while (replay.records.hasPending || !replay.logs.isEmpty) replay.save();
     this.sendOutbox();
-    await this.changed.until(() => this.#isLost || this.#isRefused || replay.outbox.isFlushed);
+    await this.changed.until(() => this.#isLost || this.#wasRequestRejected || replay.outbox.isFlushed);
   }
 
   sendOutbox(): void {
@@ -469,13 +469,13 @@ export class Attempt {
         this.changed.notify();
       }
     } catch (error) {
-      this.#isRefused = true;
-      this.failWith(refusalOf(error as Error, outbox.recordsInFlight.at(-1)));
+      this.#wasRequestRejected = true;
+      this.failWith(withStepName(error as Error, outbox.recordsInFlight.at(-1)));
     }
   }
 
   failWith(error: Error): void {
-    this.fault ??= error;
+    this.fatalError ??= error;
     this.interrupt("lost");
   }
 
@@ -500,40 +500,40 @@ export class Attempt {
     throw new Interrupted();
   }
 
-  async #stored(scope: Scope, commitNumber: number): Promise<void> {
+  async #untilStored(scope: Scope, commitNumber: number): Promise<void> {
     this.#committing.push({ commitNumber, scope });
     this.sendOutbox();
     await this.until(scope, () => this.replay.outbox.storedCommits >= commitNumber);
   }
 
-  async #recogniseLater(scope: Scope, isAnchored: boolean): Promise<void> {
+  async #matchRecordLater(scope: Scope, isStartDeterministic: boolean): Promise<void> {
     await nextTurn();
-    const isDecided = (): boolean => scope.among?.namesakes.isDecided ?? false;
+    const isDecided = (): boolean => scope.matchGroup?.matcher.isDecided ?? false;
 
-    if (!isAnchored && !isDecided()) {
-      this.#namesakeWaits += 1;
-      if (this.#namesakeWaits <= NAMESAKE_WAITS_MAX) {
-        const deadline = performance.now() + NAMESAKES_MS;
+    if (!isStartDeterministic && !isDecided()) {
+      this.#sameNameWaits += 1;
+      if (this.#sameNameWaits <= SAME_NAME_WAITS_MAX) {
+        const deadline = performance.now() + SAME_NAME_WAIT_MS;
         while (!isDecided()) {
           const wasNotified = await this.changed.wait(deadline - performance.now());
           if (!wasNotified) break;
         }
         // Only the waits that were in vain count against the limit.
-        if (isDecided()) this.#namesakeWaits -= 1;
+        if (isDecided()) this.#sameNameWaits -= 1;
       }
     }
 
-    this.replay.recognise(scope, true);
+    this.replay.matchRecord(scope, true);
   }
 
   /**
    * Marks the time until the microtask queue is empty as deterministic. An operation that starts in this time directly
    * follows another operation, and therefore starts at the same point in a replay.
    */
-  #anchor(): void {
-    if (this.#isAnchored) return;
-    this.#isAnchored = true;
-    queueMicrotask(() => process.nextTick(() => (this.#isAnchored = false)));
+  #markStartDeterministic(): void {
+    if (this.#isStartDeterministic) return;
+    this.#isStartDeterministic = true;
+    queueMicrotask(() => process.nextTick(() => (this.#isStartDeterministic = false)));
   }
 
   #afterLeaving(): void {
@@ -545,12 +545,12 @@ export class Attempt {
   }
 
   #wakeBlocked(): void {
-    const free = [...this.#blocked].filter((scope) => scope.isAborted || this.replay.mayCommit(scope));
-    for (const scope of free) this.#blocked.delete(scope);
-    this.wakeAll(free);
+    const unblocked = [...this.#blockedFromCommit].filter((scope) => scope.isAborted || this.replay.mayCommit(scope));
+    for (const scope of unblocked) this.#blockedFromCommit.delete(scope);
+    this.wakeAll(unblocked);
   }
 
-  #woken(scope: Scope): Promise<void> {
+  #untilWoken(scope: Scope): Promise<void> {
     return new Promise((resolve) => this.#wakers.set(scope, resolve));
   }
 }

@@ -4,19 +4,19 @@
 import { pathOf } from "../client/api.js";
 import { declare } from "../client/declarations.js";
 import { MusterError } from "../client/errors.js";
-import { identityOf } from "../client/file-values.js";
+import { inputIdentity } from "../client/file-values.js";
 import type { TurnOptions } from "../client/options.js";
-import * as ofSchedules from "../client/schedules.js";
+import * as scheduleApi from "../client/schedules.js";
 import { ONLY_CALLS_STREAM, taskRequest, turnRequest } from "../client/submission.js";
-import { addressed, type Target, withProviderId } from "../client/targets.js";
-import { resolve, type TaskType } from "../client/task-type.js";
+import { resolveTarget, type Target, withProviderId } from "../client/targets.js";
+import { splitTarget, type TaskType } from "../client/task-type.js";
 import type { Fields } from "../client/values.js";
 import type { Attempt } from "./attempt.js";
 import { type CallOptions, variantOf, warnOfOwnKey } from "./calls.js";
 import { digest } from "./digests.js";
 import { checkedJson } from "./encoding.js";
 import { Fatal, throwFatalIfPermanent } from "./errors.js";
-import { ensureChild, ID_SUFFIX, recordedChild, type Started } from "./started.js";
+import { ensureChild, ID_SUFFIX, recordedChild, type StartedChild } from "./started.js";
 import { deliveryStep, idempotencyKey, libraryStep, operationOf, runOnce } from "./steps.js";
 
 const TITLE_CHARS_MAX = 200;
@@ -42,26 +42,29 @@ const lacksConversation = (error: unknown): boolean =>
 export async function start(
   attempt: Attempt,
   callee: Target | TaskType,
-  given: unknown,
+  rawInput: unknown,
   { id, stream, ...rest }: CallOptions,
 ): Promise<string> {
   if (stream) throw new Fatal(ONLY_CALLS_STREAM);
 
-  const { target, type, options, recordedAs } = addressed(callee, rest);
+  const { target, type, options, recordedAs } = resolveTarget(callee, rest);
   warnOfOwnKey(rest);
-  const input = checkedJson("a child's input", given);
+  const input = checkedJson("a child's input", rawInput);
   const task = taskRequest(target, input, options, Boolean(type));
 
-  async function create(): Promise<Started> {
+  async function create(): Promise<StartedChild> {
     checkedJson("a child's options", task);
     const key = await idempotencyKey(attempt);
     const request = { ...(await withProviderId(attempt.api, task).catch(throwFatalIfPermanent)), key };
     return { child: await ensureChild(attempt, request), request };
   }
 
-  const identity = { name: `start ${recordedAs}`, id: `${id || digest(identityOf(input, options.files))}${ID_SUFFIX}` };
+  const identity = {
+    name: `start ${recordedAs}`,
+    id: `${id || digest(inputIdentity(input, options.files))}${ID_SUFFIX}`,
+  };
   const operation = { ...operationOf(identity, []), variant: id ? undefined : variantOf(recordedAs, options) };
-  const { child, request } = (await runOnce(attempt, operation, create, {})) as Started;
+  const { child, request } = (await runOnce(attempt, operation, create, {})) as StartedChild;
 
   // In a retry, the step's recorded result names the child of the earlier task, so the current child is preferred.
   return recordedChild(attempt, request) ?? child;
@@ -90,12 +93,12 @@ export async function post(
     }
   }
 
-  await deliveryStep(attempt, "post an instruction", send, [turn.instruction, resolve(target)[0], conversation]);
+  await deliveryStep(attempt, "post an instruction", send, [turn.instruction, splitTarget(target)[0], conversation]);
 }
 
-export async function setTitle(attempt: Attempt, given: string): Promise<void> {
+export async function setTitle(attempt: Attempt, rawInput: string): Promise<void> {
   // Muster counts code points.
-  const title = Array.from(given.trim()).slice(0, TITLE_CHARS_MAX).join("");
+  const title = Array.from(rawInput.trim()).slice(0, TITLE_CHARS_MAX).join("");
 
   async function patch(): Promise<void> {
     try {
@@ -116,19 +119,19 @@ export async function schedule(
   name: string,
   target: string | TaskType,
   input: unknown,
-  terms: ofSchedules.ScheduleTerms,
+  timing: scheduleApi.ScheduleTerms,
 ): Promise<unknown> {
-  if ("user" in terms) {
+  if ("user" in timing) {
     throw new Fatal(
       "task.schedule() does not accept `user`, because the schedule always belongs to the task's end user",
     );
   }
 
-  const request: Fields = ofSchedules.scheduleRequest(target, checkedJson("a schedule's input", input), terms);
+  const request: Fields = scheduleApi.scheduleRequest(target, checkedJson("a schedule's input", input), timing);
   const path = schedulePath(attempt, name);
 
   const readStored = async (): Promise<unknown> => {
-    const stored = await ofSchedules.listSchedules(attempt.api, `${taskPath(attempt)}/schedules`);
+    const stored = await scheduleApi.listSchedules(attempt.api, `${taskPath(attempt)}/schedules`);
     return stored.find((one) => one.name === name);
   };
 
@@ -140,7 +143,7 @@ export async function schedule(
 }
 
 export function schedules(attempt: Attempt): Promise<unknown> {
-  const read = (): Promise<unknown> => ofSchedules.listSchedules(attempt.api, `${taskPath(attempt)}/schedules`);
+  const read = (): Promise<unknown> => scheduleApi.listSchedules(attempt.api, `${taskPath(attempt)}/schedules`);
   // The fixed id makes a replay match parallel calls by their position alone.
   return libraryStep(attempt, { name: "list schedules", id: "schedules" }, read, []);
 }
@@ -150,7 +153,7 @@ export async function deleteSchedule(attempt: Attempt, name: string): Promise<un
   return libraryStep(
     attempt,
     { name: `delete schedule ${name}` },
-    () => ofSchedules.deleteSchedule(attempt.api, path),
+    () => scheduleApi.deleteSchedule(attempt.api, path),
     [name],
   );
 }

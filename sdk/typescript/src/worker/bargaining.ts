@@ -7,7 +7,7 @@ const BUYER_OFFERS_MAX = 3;
 const SELLER_OFFERS_MAX = 4;
 
 /** The current state of a negotiation. */
-export interface Standing {
+export interface NegotiationState {
   /** The buyer's latest offer. */
   bid: bigint;
   /** The seller's latest offer, if the seller has made one. */
@@ -27,24 +27,25 @@ const max = (a: bigint, b: bigint): bigint => (a > b ? a : b);
 const min = (a: bigint, b: bigint): bigint => (a < b ? a : b);
 
 /** The amount that an acceptance would sign now. */
-export const currentPrice = ({ bid, ask }: Standing): bigint => (ask === undefined ? bid : (bid + ask) / 2n);
+export const currentPrice = ({ bid, ask }: NegotiationState): bigint => (ask === undefined ? bid : (bid + ask) / 2n);
 
-const mayOffer = ({ amountMax }: Standing, amount: bigint): boolean => amount >= 0n && amount <= (amountMax ?? amount);
+const mayOffer = ({ amountMax }: NegotiationState, amount: bigint): boolean =>
+  amount >= 0n && amount <= (amountMax ?? amount);
 
-export function buyerMove(standing: Standing, limit: bigint): Move {
-  if (currentPrice(standing) <= limit) return { kind: "accept" };
-  const amount = 2n * limit - (standing.ask ?? limit);
-  if (standing.bids < BUYER_OFFERS_MAX && mayOffer(standing, amount)) return { kind: "counter", amount };
+export function buyerMove(state: NegotiationState, limit: bigint): Move {
+  if (currentPrice(state) <= limit) return { kind: "accept" };
+  const amount = 2n * limit - (state.ask ?? limit);
+  if (state.bids < BUYER_OFFERS_MAX && mayOffer(state, amount)) return { kind: "counter", amount };
   return { kind: "reject", reason: "the price is above the buyer's limit" };
 }
 
-export function sellerMove(standing: Standing, price: bigint, floor: bigint): Move {
-  const { bid, ask, asks, isBidSigned } = standing;
-  if (isBidSigned && currentPrice(standing) >= (ask === undefined ? price : floor)) return { kind: "accept" };
+export function sellerMove(state: NegotiationState, price: bigint, floor: bigint): Move {
+  const { bid, ask, asks, isBidSigned } = state;
+  if (isBidSigned && currentPrice(state) >= (ask === undefined ? price : floor)) return { kind: "accept" };
 
   // The first counter-offer stays low enough for the buyer to bring the mean back to its own offer or to the floor.
   const openingAsk = ask === undefined ? min(price, 2n * max(bid, floor)) : 0n;
   const amount = max(2n * floor - bid, openingAsk);
-  if (asks < SELLER_OFFERS_MAX && mayOffer(standing, amount)) return { kind: "counter", amount };
+  if (asks < SELLER_OFFERS_MAX && mayOffer(state, amount)) return { kind: "counter", amount };
   return { kind: "reject", reason: "the offer is too low" };
 }

@@ -3,19 +3,19 @@
 
 import { pathOf } from "../client/api.js";
 import type { TaskFailed } from "../client/errors.js";
-import { identityOf } from "../client/file-values.js";
+import { inputIdentity } from "../client/file-values.js";
 import type { TaskOptions } from "../client/options.js";
 import { ONLY_CALLS_STREAM, taskRequest } from "../client/submission.js";
-import { addressed, isId, type Target } from "../client/targets.js";
+import { resolveTarget, isId, type Target } from "../client/targets.js";
 import { decodeOutput, type TaskType, TypeMismatch } from "../client/task-type.js";
 import { asText, type Fields, type Json, type Part, type TaskView, textOf } from "../client/values.js";
 import { type Attempt, warnOnce } from "./attempt.js";
-import { type Creation, hasEnded } from "./children.js";
+import { type ChildCreation, hasEnded } from "./children.js";
 import { digest } from "./digests.js";
 import { checkedJson, decodeResult, encodeResult } from "./encoding.js";
 import { ChildFailed, Fatal, ReplayDiverged } from "./errors.js";
 import type { Child } from "./outcomes.js";
-import type { Changes, State, StepRecord } from "./records.js";
+import type { RecordChanges, RecordState, StepRecord } from "./records.js";
 import { Relay } from "./relay.js";
 import { orderOutcome } from "./rivals.js";
 import type { Scope } from "./scope.js";
@@ -65,7 +65,9 @@ const taskPart = ({ id, capability, status }: Child): Part => ({
 });
 
 /** Whether a call has ended. A failed call counts too, because another try would find the same failed child. */
-const isOver = (record: StepRecord | undefined): record is StepRecord & { status: "completed" | "caught" | "failed" } =>
+const hasCallEnded = (
+  record: StepRecord | undefined,
+): record is StepRecord & { status: "completed" | "caught" | "failed" } =>
   record?.status === "completed" || record?.status === "caught" || record?.status === "failed";
 
 /**
@@ -76,8 +78,8 @@ export function variantOf(recordedAs: string, { capability, agreement_id }: Task
   return isId(recordedAs) ? digest([capability, agreement_id]) : undefined;
 }
 
-function checkInput(record: StepRecord | undefined, asked: string, name: string): void {
-  if (record?.digest && record.digest !== asked) {
+function checkInput(record: StepRecord | undefined, inputDigest: string, name: string): void {
+  if (record?.digest && record.digest !== inputDigest) {
     throw new ReplayDiverged(
       `the call '${name}' differs from the call that an earlier attempt made with the same id. A replay must ` +
         "use the same target and input. Compute any changing value, such as a timestamp, in a step",
@@ -94,7 +96,7 @@ export function warnOfOwnKey({ key }: Pick<TaskOptions, "key">): void {
  * Builds the request that creates a child. Its idempotency key makes it safe to repeat. A call that was withdrawn gets
  * a new key, so that it does not find its cancelled child.
  */
-function requestOf(task: Fields, key: string, record: StepRecord | undefined): Creation["request"] {
+function creationRequest(task: Fields, key: string, record: StepRecord | undefined): ChildCreation["request"] {
   const suffix = record?.status === "withdrawn" ? `-${record.tries}` : "";
   const continues = record?.status === "pending" || (record?.status === "withdrawn" && record.attempt);
   return {
@@ -104,20 +106,20 @@ function requestOf(task: Fields, key: string, record: StepRecord | undefined): C
 }
 
 // Returns the record fields that describe the outcome of a child that has ended.
-async function endOf({ api }: Attempt, child: Child, knownText?: string): Promise<Changes> {
+async function outcomeFields({ api }: Attempt, child: Child, knownText?: string): Promise<RecordChanges> {
   if (child.status !== "completed") return { status: "caught", error: child.error };
   const { output } = child.output_omitted ? await api.request<TaskView>("GET", pathOf("tasks", child.id)) : child;
   const text = output === null ? (knownText ?? textOf((await api.turn(child.id)).parts)) : "";
   return { status: "completed", error: undefined, ...encodeResult("a child's result", text || output) };
 }
 
-async function create(attempt: Attempt, scope: Scope, request: Creation["request"]): Promise<Child> {
+async function createChild(attempt: Attempt, scope: Scope, request: ChildCreation["request"]): Promise<Child> {
   let created: Child | Error | undefined;
   const done = (outcome: Child | Error): void => {
     created = outcome;
     attempt.wake(scope);
   };
-  attempt.children.create({ request, done, isWanted: () => !scope.isAborted });
+  attempt.children.create({ request, done, isNeeded: () => !scope.isAborted });
   await attempt.wait(scope, {}, () => created);
   if (created instanceof Error) throw created;
   return created as Child;
@@ -136,7 +138,7 @@ function restoreRelay(scope: Scope, task: Fields, record: StepRecord | undefined
   scope.final = [taskPart({ id: record.child, capability: asText(task.capability ?? scope.label), status: "pending" })];
 }
 
-async function awaitEnd(attempt: Attempt, scope: Scope, id: string, streams: boolean): Promise<Child> {
+async function awaitChildEnd(attempt: Attempt, scope: Scope, id: string, streams: boolean): Promise<Child> {
   const { outcomes } = attempt;
   outcomes.listen(`child:${id}`, () => attempt.wake(scope));
   attempt.children.watch();
@@ -153,15 +155,15 @@ async function awaitEnd(attempt: Attempt, scope: Scope, id: string, streams: boo
   return outcomes.child(id) as Child;
 }
 
-async function run(attempt: Attempt, scope: Scope, task: Fields, record: StepRecord | undefined): Promise<void> {
+async function runCall(attempt: Attempt, scope: Scope, task: Fields, record: StepRecord | undefined): Promise<void> {
   const { outcomes, replay } = attempt;
   if (task.stream) restoreRelay(scope, task, record);
 
   let id = record?.status === "waiting" ? record.child : undefined;
   if (!id) {
-    const child = await create(attempt, scope, requestOf(task, scope.key, record));
+    const child = await createChild(attempt, scope, creationRequest(task, scope.key, record));
     id = child.id;
-    await attempt.begin(scope, { child: id }, taskPart(child));
+    await attempt.commitWaiting(scope, { child: id }, taskPart(child));
   }
 
   const text = record?.state?.text;
@@ -172,8 +174,8 @@ async function run(attempt: Attempt, scope: Scope, task: Fields, record: StepRec
     if (hasEnded(child)) outcomes.childEnded(child);
   }
 
-  const child = await awaitEnd(attempt, scope, id, Boolean(task.stream));
-  const end = await endOf(attempt, child, text);
+  const child = await awaitChildEnd(attempt, scope, id, Boolean(task.stream));
+  const end = await outcomeFields(attempt, child, text);
   if (text === undefined) await attempt.finish(scope, end, taskPart(child));
   else replay.record(scope, { ...end, order: scope.order, ended_ms: scope.startedMs });
 }
@@ -181,7 +183,7 @@ async function run(attempt: Attempt, scope: Scope, task: Fields, record: StepRec
 export function call(
   attempt: Attempt,
   callee: Target | TaskType,
-  given: unknown,
+  rawInput: unknown,
   { id, stream, ...rest }: CallOptions,
 ): Promise<unknown> {
   // A task that was sent directly to an agent has no attempts. Only a new attempt can retract output that was copied
@@ -193,10 +195,10 @@ export function call(
     );
   }
 
-  const { target, type, options, recordedAs } = addressed(callee, rest);
+  const { target, type, options, recordedAs } = resolveTarget(callee, rest);
   warnOfOwnKey(rest);
-  const input = checkedJson("a call's input", given);
-  const identity = identityOf(input, options.files);
+  const input = checkedJson("a call's input", rawInput);
+  const identity = inputIdentity(input, options.files);
   const name = asText(id || `${recordedAs}:${digest(identity)}`);
 
   const operation = {
@@ -209,14 +211,14 @@ export function call(
 
   const task = { ...taskRequest(target, input, options, Boolean(type)), ...(stream && { stream: true }) };
 
-  const output = attempt.operation(operation, async (scope, earlier) => {
-    checkInput(earlier, operation.digest, name);
-    if (isOver(earlier)) await attempt.replayOutput(scope, earlier);
-    else await run(attempt, scope, task, earlier);
+  const output = attempt.operation(operation, async (scope, earlierRecord) => {
+    checkInput(earlierRecord, operation.digest, name);
+    if (hasCallEnded(earlierRecord)) await attempt.replayOutput(scope, earlierRecord);
+    else await runCall(attempt, scope, task, earlierRecord);
     const record = attempt.replay.records.get(scope.key) as StepRecord;
     if (record.status === "completed") return decodeResult(record);
     const error = new ChildFailed(record.error);
-    attempt.replay.noteFailure(scope, error);
+    attempt.replay.recordFailure(scope, error);
     throw error;
   });
 
@@ -228,7 +230,7 @@ export function call(
  * pull. Records are committed only during a pull, so the handler can write output and run other operations between two
  * results.
  */
-class Mapping {
+class MapRun {
   readonly #attempt: Attempt;
   readonly #parent: Scope;
   readonly #key: string;
@@ -236,19 +238,19 @@ class Mapping {
   /**
    * The key of a map to an agent's id omits the capability and the agreement, so each record stores their hash here.
    */
-  readonly #state: State;
+  readonly #state: RecordState;
   readonly #capability: string | undefined;
   /** The indexes of the inputs that have no child yet, in reverse order. */
-  readonly #unbegun: number[] = [];
+  readonly #unstartedIndexes: number[] = [];
   /** The input index of each open child, by the child's id. */
-  readonly #open = new Map<string, number>();
+  readonly #openChildren = new Map<string, number>();
   /** The input indexes that each pull yielded in an earlier attempt, by the number of the pull. */
-  readonly #recorded = new Map<number, number[]>();
+  readonly #recordedPulls = new Map<number, number[]>();
   #lastRecordedPull = 0;
-  #unended = 0;
-  readonly #created: { index: number; outcome: Child | Error }[] = [];
-  readonly #ended: string[] = [];
-  #pulling: Scope | undefined;
+  #unfinishedCount = 0;
+  readonly #creationResults: { index: number; outcome: Child | Error }[] = [];
+  readonly #endedChildIds: string[] = [];
+  #currentPull: Scope | undefined;
   isClosed = false;
 
   constructor(
@@ -265,10 +267,10 @@ class Mapping {
     this.#capability = variant && options.capability?.trim().toLowerCase();
     this.#attempt = attempt;
     this.#parent = attempt.scope();
-    this.#digests = inputs.map((input) => digest([target, identityOf(input, options.files)]));
+    this.#digests = inputs.map((input) => digest([target, inputIdentity(input, options.files)]));
     this.#key = attempt.replay.nextKey(this.#parent, `map:${asText(id || `${target}:${digest(this.#digests)}`)}`);
     inputs.forEach((_, index) => this.#restore(index));
-    this.#unbegun.reverse();
+    this.#unstartedIndexes.reverse();
   }
 
   record(index: number): StepRecord {
@@ -276,10 +278,10 @@ class Mapping {
   }
 
   /** Waits for more children to end, and returns the indexes of their inputs. */
-  pull(number: number): Promise<number[]> {
+  pull(pullNumber: number): Promise<number[]> {
     const name = `${this.#key.slice(this.#parent.key.length + 1)}/pull`;
     const work = (scope: Scope): Promise<number[]> =>
-      number <= this.#lastRecordedPull ? this.#replay(scope, number) : this.#run(scope, number);
+      pullNumber <= this.#lastRecordedPull ? this.#replay(scope, pullNumber) : this.#run(scope, pullNumber);
     this.#attempt.throwIfEnded(this.#parent);
     return this.#attempt.operation({ name }, work, this.#parent);
   }
@@ -293,16 +295,16 @@ class Mapping {
     checkInput(record, this.#digests[index] ?? "", asText(this.id));
     if (record?.state?.variant && record.state.variant !== this.#state.variant) this.#diverge();
     const pull = record?.state?.pull ?? 0;
-    if (isOver(record)) {
-      const indexes = this.#recorded.get(pull) ?? [];
+    if (hasCallEnded(record)) {
+      const indexes = this.#recordedPulls.get(pull) ?? [];
       indexes.push(index);
-      this.#recorded.set(pull, indexes);
+      this.#recordedPulls.set(pull, indexes);
       this.#lastRecordedPull = Math.max(this.#lastRecordedPull, pull);
     } else if (record?.status === "waiting" && record.child) {
-      this.#unended += 1;
+      this.#unfinishedCount += 1;
       this.#watch(index, record.child);
     } else {
-      this.#unbegun.push(index);
+      this.#unstartedIndexes.push(index);
     }
   }
 
@@ -316,69 +318,73 @@ class Mapping {
   }
 
   #watch(index: number, child: string): void {
-    this.#open.set(child, index);
+    this.#openChildren.set(child, index);
     this.#attempt.children.watch();
     this.#attempt.outcomes.listen(`child:${child}`, () => {
-      this.#ended.push(child);
+      this.#endedChildIds.push(child);
       this.#wake();
     });
   }
 
   #wake(): void {
-    if (this.#pulling) this.#attempt.wake(this.#pulling);
+    if (this.#currentPull) this.#attempt.wake(this.#currentPull);
   }
 
-  async #replay(scope: Scope, number: number): Promise<number[]> {
+  async #replay(scope: Scope, pullNumber: number): Promise<number[]> {
     const orderOf = (index: number): number => this.record(index).order ?? 0;
-    const indexes = (this.#recorded.get(number) ?? []).sort((a, b) => orderOf(a) - orderOf(b));
+    const indexes = (this.#recordedPulls.get(pullNumber) ?? []).sort((a, b) => orderOf(a) - orderOf(b));
     const records = indexes.map((index) => this.record(index));
     const unwritten = records.filter(({ marks }) => !marks);
     this.#attempt.replay.setOrder(scope, records.at(-1)?.order);
 
     const lastRecord = records.at(-1);
-    if (lastRecord) scope.contender?.restore(lastRecord);
+    if (lastRecord) scope.participant?.restore(lastRecord);
 
     scope.final = records.flatMap(({ marks, output = [] }) => (marks ? output : []));
-    scope.held = unwritten.flatMap(({ output = [] }) => output);
+    scope.buffered = unwritten.flatMap(({ output = [] }) => output);
     if (unwritten.length > 0) await this.#attempt.commit(scope, () => unwritten.map(({ key }) => key));
     return indexes;
   }
 
-  async #run(scope: Scope, number: number): Promise<number[]> {
-    this.#pulling = scope;
-    scope.isRestored = this.#open.size > 0;
+  async #run(scope: Scope, pullNumber: number): Promise<number[]> {
+    this.#currentPull = scope;
+    scope.isRestored = this.#openChildren.size > 0;
     for (;;) {
       this.#createMore();
-      const children = { [Symbol.iterator]: () => this.#open.keys() };
-      await this.#attempt.wait(scope, { children }, () => this.#created.length + this.#ended.length > 0);
-      if (this.#created.length > 0) await this.#commitCreated(scope);
-      if (this.#ended.length > 0) return this.#commitEnded(scope, number);
+      const children = { [Symbol.iterator]: () => this.#openChildren.keys() };
+      await this.#attempt.wait(
+        scope,
+        { children },
+        () => this.#creationResults.length + this.#endedChildIds.length > 0,
+      );
+      if (this.#creationResults.length > 0) await this.#commitCreated(scope);
+      if (this.#endedChildIds.length > 0) return this.#commitEnded(scope, pullNumber);
     }
   }
 
   #createMore(): void {
-    for (; this.#unended < this.limit; this.#unended += 1) {
-      const index = this.#unbegun.pop();
+    for (; this.#unfinishedCount < this.limit; this.#unfinishedCount += 1) {
+      const index = this.#unstartedIndexes.pop();
       if (index === undefined) return;
       const key = this.#keyOf(index);
       const task = this.taskOf(this.inputs[index]);
       const done = (outcome: Child | Error): void => {
-        this.#created.push({ index, outcome });
+        this.#creationResults.push({ index, outcome });
         this.#wake();
       };
-      const isWanted = (): boolean => !this.isClosed && !this.#parent.isAborted;
+      const isNeeded = (): boolean => !this.isClosed && !this.#parent.isAborted;
 
       this.#attempt.children.create({
-        request: requestOf(task, key, this.#attempt.replay.records.get(key)),
+        request: creationRequest(task, key, this.#attempt.replay.records.get(key)),
         done,
-        isWanted,
+        isNeeded,
       });
     }
   }
 
   async #commitCreated(scope: Scope): Promise<void> {
     const { replay } = this.#attempt;
-    const created = this.#created.splice(0);
+    const created = this.#creationResults.splice(0);
     const children = created.flatMap(({ index, outcome }) =>
       outcome instanceof Error ? [] : [{ index, child: outcome }],
     );
@@ -393,7 +399,7 @@ class Mapping {
       const name = `${asText(this.id || this.target)}[${index}]`;
       const tries = (replay.records.get(key)?.tries ?? 0) + 1;
 
-      const own = {
+      const fields = {
         kind: "call",
         name,
         digest: this.#digests[index],
@@ -402,9 +408,9 @@ class Mapping {
         started_ms: replay.now(),
       } as const;
 
-      scope.held.push(taskPart(child));
+      scope.buffered.push(taskPart(child));
       this.#watch(index, child.id);
-      return replay.put(this.#parent, key, { ...own, status: "waiting", state: this.#state }).key;
+      return replay.put(this.#parent, key, { ...fields, status: "waiting", state: this.#state }).key;
     };
 
     if (children.length > 0) await this.#attempt.commit(scope, () => children.map(write));
@@ -416,44 +422,44 @@ class Mapping {
 
   #orderFirstEnd(scope: Scope): Promise<void> {
     const timeOf = (child = ""): number | undefined => this.#attempt.outcomes.timeOf(`child:${child}`);
-    this.#ended.sort((a, b) => (timeOf(a) ?? 0) - (timeOf(b) ?? 0));
-    return orderOutcome(this.#attempt, scope, timeOf(this.#ended[0]));
+    this.#endedChildIds.sort((a, b) => (timeOf(a) ?? 0) - (timeOf(b) ?? 0));
+    return orderOutcome(this.#attempt, scope, timeOf(this.#endedChildIds[0]));
   }
 
   async #commitEnded(scope: Scope, pull: number): Promise<number[]> {
     const { replay, outcomes } = this.#attempt;
-    const ends: { index: number; child: Child; end: Changes }[] = [];
-    const { contender } = scope;
-    if (contender) await this.#orderFirstEnd(scope);
+    const ends: { index: number; child: Child; end: RecordChanges }[] = [];
+    const { participant } = scope;
+    if (participant) await this.#orderFirstEnd(scope);
 
     let chars = 0;
-    while (this.#ended.length > 0 && chars < PULL_CHARS) {
+    while (this.#endedChildIds.length > 0 && chars < PULL_CHARS) {
       // In a race, a pull yields only one result, because another branch may come between any two children.
-      if (contender && ends.length > 0) break;
+      if (participant && ends.length > 0) break;
 
-      const child = outcomes.child(this.#ended.shift() ?? "") as Child;
-      const end = await endOf(this.#attempt, child);
-      ends.push({ index: this.#open.get(child.id) ?? 0, child, end });
-      this.#open.delete(child.id);
+      const child = outcomes.child(this.#endedChildIds.shift() ?? "") as Child;
+      const end = await outcomeFields(this.#attempt, child);
+      ends.push({ index: this.#openChildren.get(child.id) ?? 0, child, end });
+      this.#openChildren.delete(child.id);
       chars += RECORD_CHARS + JSON.stringify(end).length;
     }
 
-    this.#unended -= ends.length;
+    this.#unfinishedCount -= ends.length;
     this.#createMore();
 
     const write = ({ index, child, end }: (typeof ends)[number]): string => {
-      const ending = replay.ending();
-      scope.held.push(taskPart(child));
-      replay.setOrder(scope, ending.order);
+      const endFields = replay.endFields();
+      scope.buffered.push(taskPart(child));
+      replay.setOrder(scope, endFields.order);
 
       const state = {
         ...this.#state,
         ...end.state,
         pull,
-        ...(contender && { at: contender.position(replay.now()).time }),
+        ...(participant && { at: participant.position(replay.now()).time }),
       };
 
-      const changes = { ...end, ...ending, output: [taskPart(child)], state };
+      const changes = { ...end, ...endFields, output: [taskPart(child)], state };
       return replay.put(this.#parent, this.#keyOf(index), changes).key;
     };
 
@@ -462,7 +468,7 @@ class Mapping {
   }
 }
 
-async function typedEnd(type: TaskType, json: unknown): Promise<{ output: unknown } | { error: TaskFailed }> {
+async function decodeTypedResult(type: TaskType, json: unknown): Promise<{ output: unknown } | { error: TaskFailed }> {
   try {
     return { output: await decodeOutput(type, json) };
   } catch (error) {
@@ -474,18 +480,18 @@ async function typedEnd(type: TaskType, json: unknown): Promise<{ output: unknow
 export async function* map(
   attempt: Attempt,
   callee: Target | TaskType,
-  given: Iterable<unknown>,
+  rawInput: Iterable<unknown>,
   { id, limit = MAP_LIMIT, stream, ...rest }: MapOptions & CallOptions,
 ): AsyncGenerator<MapResult, void> {
   if (stream) throw new Fatal(ONLY_CALLS_STREAM);
-  const { target, type, options, recordedAs } = addressed(callee, rest);
+  const { target, type, options, recordedAs } = resolveTarget(callee, rest);
   warnOfOwnKey(rest);
   if (typeof limit !== "number" || !(limit >= 1)) {
     throw new Fatal("the `limit` of task.map() must be a number that is 1 or more");
   }
 
-  const inputs = [...given];
-  const mapping = new Mapping(
+  const inputs = [...rawInput];
+  const mapRun = new MapRun(
     attempt,
     recordedAs,
     inputs.map((input) => checkedJson("a call's input", input)),
@@ -498,16 +504,16 @@ export async function* map(
   try {
     let remaining = inputs.length;
     for (let pull = 1; remaining > 0; pull += 1) {
-      for (const index of await mapping.pull(pull)) {
-        const record = mapping.record(index);
+      for (const index of await mapRun.pull(pull)) {
+        const record = mapRun.record(index);
         const end =
           record.status === "completed" ? { output: decodeResult(record) } : { error: new ChildFailed(record.error) };
         remaining -= 1;
-        const result = type && !end.error ? await typedEnd(type, end.output) : end;
+        const result = type && !end.error ? await decodeTypedResult(type, end.output) : end;
         yield { index, input: inputs[index], ...result };
       }
     }
   } finally {
-    mapping.isClosed = true;
+    mapRun.isClosed = true;
   }
 }

@@ -5,9 +5,9 @@ import { setImmediate as nextTurn } from "node:timers/promises";
 import WebSocket from "ws";
 import { type Api, backOff, headersWith } from "../client/api.js";
 import { Unauthorized, Unavailable } from "../client/errors.js";
-import { describeRefusal } from "../client/handshake.js";
+import { describeRejection } from "../client/handshake.js";
 import { socketOptions } from "../client/network.js";
-import { socketRefusal } from "../client/socket-refusals.js";
+import { socketError } from "../client/socket-refusals.js";
 import type { Fields } from "../client/values.js";
 import { Deferred } from "../deferred.js";
 import { Notifier } from "./notifier.js";
@@ -24,7 +24,7 @@ interface Reply {
   response: Fields & { reason: string; message?: string };
 }
 
-export interface Listener {
+export interface ChannelListener {
   onJoin(): Promise<void>;
   onReadinessChange(): void;
   onEvent(event: string, payload: object): void;
@@ -36,16 +36,16 @@ const readSockets = (): Promise<void> => nextTurn().then(() => nextTurn());
 export class Channel {
   readonly #api: Api;
   readonly #topic: string;
-  readonly #listener: Listener;
-  readonly #replies = new Map<string, Deferred<Reply>>();
+  readonly #listener: ChannelListener;
+  readonly #pendingReplies = new Map<string, Deferred<Reply>>();
   readonly #changed = new Notifier();
   isReady = false;
   #socket: WebSocket | undefined;
-  #pushes = 0;
+  #lastRef = 0;
   #pingedAt = 0;
   #isClosed = false;
 
-  constructor(api: Api, agent: string, listener: Listener) {
+  constructor(api: Api, agent: string, listener: ChannelListener) {
     this.#api = api;
     this.#topic = `agent:${agent}`;
     this.#listener = listener;
@@ -54,8 +54,8 @@ export class Channel {
   /** Keeps reconnecting until `close` is called. Rejects if the server refuses the worker. */
   async run(): Promise<void> {
     let hasJoined = false;
-    let wasRefused = false;
-    let logged = "";
+    let wasKeyRejected = false;
+    let lastWarning = "";
 
     for (let failures = 0; !this.#isClosed; failures += 1) {
       const error = await this.#api.key.current().then(
@@ -68,19 +68,20 @@ export class Channel {
         console.warn("the connection to Muster was lost; reconnecting");
         failures = 0;
         hasJoined = true;
-        wasRefused = false;
-        logged = "";
-      } else if (hasJoined && error instanceof Unavailable && error.message !== logged) {
-        logged = error.message;
-        console.warn(logged);
+        wasKeyRejected = false;
+        lastWarning = "";
+      } else if (hasJoined && error instanceof Unavailable && error.message !== lastWarning) {
+        lastWarning = error.message;
+        console.warn(lastWarning);
       }
 
       this.#disconnect();
 
       // A key that comes from a function may have expired, so the first rejection is followed by a try with a fresh key.
-      const asksAgain: boolean = error instanceof Unauthorized && this.#api.key.isRenewable && !wasRefused;
-      wasRefused ||= asksAgain;
-      const isRetryable = error instanceof Unavailable || asksAgain;
+      const retriesWithFreshKey: boolean =
+        error instanceof Unauthorized && this.#api.key.isRenewable && !wasKeyRejected;
+      wasKeyRejected ||= retriesWithFreshKey;
+      const isRetryable = error instanceof Unavailable || retriesWithFreshKey;
       const hasNeverConnected = !hasJoined && failures >= FIRST_CONNECTS_MAX;
       if (!isRetryable || hasNeverConnected) throw error;
       await backOff(failures);
@@ -116,15 +117,15 @@ export class Channel {
     if (this.#mayBeClosed) await readSockets();
     if (this.#socket?.readyState !== WebSocket.OPEN) throw this.#api.unreachable("disconnected");
 
-    this.#pushes += 1;
-    const ref = String(this.#pushes);
+    this.#lastRef += 1;
+    const ref = String(this.#lastRef);
     const reply = new Deferred<Reply>();
-    this.#replies.set(ref, reply);
+    this.#pendingReplies.set(ref, reply);
     this.#socket.send(`${JSON.stringify(["1", ref, this.#topic, event]).slice(0, -1)},${payload}]`);
 
-    const { status, response } = await reply.promise.finally(() => this.#replies.delete(ref));
+    const { status, response } = await reply.promise.finally(() => this.#pendingReplies.delete(ref));
     if (status === "ok") return response;
-    throw socketRefusal(response);
+    throw socketError(response);
   }
 
   /**
@@ -161,7 +162,7 @@ export class Channel {
       else if (socket.readyState === WebSocket.OPEN) socket.ping();
     };
 
-    const pinging = setInterval(() => void ping(), PING_MS);
+    const pingTimer = setInterval(() => void ping(), PING_MS);
 
     socket.on("pong", () => (unansweredPings = 0));
     socket.on("open", () => void this.#join().catch(end));
@@ -174,13 +175,13 @@ export class Channel {
       if (statusCode !== 401 && statusCode !== 403) {
         return end(api.unreachable(`the WebSocket connection failed: HTTP ${statusCode}`));
       }
-      void describeRefusal(response).then((why) => {
-        const message = `Muster rejected this key (${why}): set MUSTER_KEY to a valid agent key that has all scopes.`;
+      void describeRejection(response).then((reason) => {
+        const message = `Muster rejected this key (${reason}): set MUSTER_KEY to a valid agent key that has all scopes.`;
         end(new Unauthorized(message, "unauthorized"));
       });
     });
 
-    return promise.finally(() => clearInterval(pinging));
+    return promise.finally(() => clearInterval(pingTimer));
   }
 
   async #join(): Promise<void> {
@@ -193,7 +194,7 @@ export class Channel {
 
   #receive(frame: string): void {
     const [, ref, , event, payload] = JSON.parse(frame) as [unknown, string, unknown, string, object];
-    if (event === "phx_reply") this.#replies.get(ref)?.resolve(payload as Reply);
+    if (event === "phx_reply") this.#pendingReplies.get(ref)?.resolve(payload as Reply);
     else if (event === "phx_error" || event === "phx_close") this.#socket?.terminate();
     else this.#listener.onEvent(event, payload);
   }
@@ -203,6 +204,6 @@ export class Channel {
     this.#listener.onReadinessChange();
     this.#socket?.removeAllListeners("message").terminate();
     this.#socket = undefined;
-    for (const reply of this.#replies.values()) reply.reject(this.#api.unreachable("disconnected"));
+    for (const reply of this.#pendingReplies.values()) reply.reject(this.#api.unreachable("disconnected"));
   }
 }

@@ -8,7 +8,7 @@ import { checkedAmount } from "./encoding.js";
 import { Fatal } from "./errors.js";
 import { isFinished, ROOT } from "./records.js";
 import { orderStep } from "./rivals.js";
-import { replayed, requestOperation, retryOrThrow } from "./steps.js";
+import { replayOutcome, requestOperation, retryOrThrow } from "./steps.js";
 
 /** An agent cannot pay itself. */
 const isOwnTask = ({ task }: Attempt): boolean => task.client_agent_id === task.provider_agent_id;
@@ -24,25 +24,25 @@ export function requirePrice(attempt: Attempt, price: bigint): void {
   // A raised price does not apply to work that has begun.
   if (task.escrow === "held" && replay.records.inside(ROOT).length > 0) return;
 
-  const held = task.escrow === "held" ? toMicros(task.price ?? 0) : 0n;
-  if (held < price) {
+  const escrowed = task.escrow === "held" ? toMicros(task.price ?? 0) : 0n;
+  if (escrowed < price) {
     throw new Fatal(
-      `the price of '${task.capability}' is ${toDecimal(price)}, but this task has ${toDecimal(held)} ` +
+      `the price of '${task.capability}' is ${toDecimal(price)}, but this task has ${toDecimal(escrowed)} ` +
         `in escrow: submit the task with a price of ${toDecimal(price)}, or negotiate a deal`,
     );
   }
 }
 
-function refusalOf({ task }: Attempt, charged: bigint, amount: bigint): Fatal | undefined {
-  const refused = `cannot charge ${toDecimal(amount)}`;
-  if (!task.up_to) return new Fatal(`${refused}: the client must set \`up_to\` when it submits the task`);
-  const left = toMicros(task.up_to) - charged;
-  if (amount <= left) return undefined;
-  return new Fatal(`${refused}: only ${toDecimal(left)} of the task's \`up_to\` limit is left`);
+function chargeError({ task }: Attempt, charged: bigint, amount: bigint): Fatal | undefined {
+  const prefix = `cannot charge ${toDecimal(amount)}`;
+  if (!task.up_to) return new Fatal(`${prefix}: the client must set \`up_to\` when it submits the task`);
+  const remaining = toMicros(task.up_to) - charged;
+  if (amount <= remaining) return undefined;
+  return new Fatal(`${prefix}: only ${toDecimal(remaining)} of the task's \`up_to\` limit is left`);
 }
 
-export async function charge(attempt: Attempt, given: Amount): Promise<void> {
-  const amount = checkedAmount("a charge", given);
+export async function charge(attempt: Attempt, rawAmount: Amount): Promise<void> {
+  const amount = checkedAmount("a charge", rawAmount);
   const about = toDecimal(amount);
 
   // The record's key omits the amount. Otherwise a replay that computes a different amount would charge again.
@@ -53,16 +53,16 @@ export async function charge(attempt: Attempt, given: Amount): Promise<void> {
   };
 
   await attempt.operation(operation, async (scope, record) => {
-    if (isFinished(record)) return replayed(attempt, scope, record);
-    if (scope.contender) await orderStep(attempt, scope, scope.contender);
+    if (isFinished(record)) return replayOutcome(attempt, scope, record);
+    if (scope.participant) await orderStep(attempt, scope, scope.participant);
     attempt.throwIfEnded(scope);
 
     // Nothing is awaited between here and `save`, so that the record and the new total are always sent together.
     const isFree = isOwnTask(attempt);
     if (!isFree) {
       const charged = toMicros(attempt.task.charged ?? 0);
-      const refusal = refusalOf(attempt, charged, amount);
-      if (refusal) return retryOrThrow(attempt, scope, refusal, {});
+      const error = chargeError(attempt, charged, amount);
+      if (error) return retryOrThrow(attempt, scope, error, {});
       attempt.task.charged = toDecimal(charged + amount);
     }
 

@@ -3,9 +3,9 @@
 
 import { asText, type Fields, type Part } from "../client/values.js";
 import { encodeResult } from "./encoding.js";
-import { type Changes, type Kind, type Records, ROOT, type StepRecord } from "./records.js";
+import { type RecordChanges, type RecordKind, type Records, ROOT, type StepRecord } from "./records.js";
 
-interface Entry {
+interface CheckpointEntry {
   value?: unknown;
   error?: Fields;
   question?: string;
@@ -19,14 +19,14 @@ interface Entry {
 }
 
 export interface Checkpoint {
-  entries?: Record<string, Entry>;
+  entries?: Record<string, CheckpointEntry>;
   marks?: Record<string, string>;
 }
 
 /** Captures the key of the enclosing scope, and the kind and name of the operation. */
 const KEY = /^(.*#\d+|)\/(step|question|call|sleep|messages):?(.*?)#\d+(?:\/\d+)?$/s;
 
-function changesOf(entry: Entry | undefined): Changes {
+function recordFields(entry: CheckpointEntry | undefined): RecordChanges {
   if (!entry) return { status: "running" };
   const { value, error, question, digest, answer, child, text, until, message, order } = entry;
   if (message) return { kind: "message", status: "completed", result: value, state: { message } };
@@ -56,7 +56,11 @@ export function importEntries(
     const order = entries[key]?.order;
     const times = { started_ms: now, ended_ms: order ? now : undefined, began: (order ?? 1) - 1, order };
     records.olderKeys.add(key);
-    records.put(key, { kind: kind as Kind, name, tries: 1, attempt, ...times, ...changesOf(entries[key]) }, parentKey);
+    records.put(
+      key,
+      { kind: kind as RecordKind, name, tries: 1, attempt, ...times, ...recordFields(entries[key]) },
+      parentKey,
+    );
   }
 
   Object.keys(entries).forEach(add);

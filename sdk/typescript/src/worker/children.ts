@@ -18,7 +18,7 @@ const BATCH_CHARS = 128 * 1024;
  * The reason given when a child without a record is cancelled. A later try finds that child by its idempotency key,
  * recognises this reason, and creates a new child.
  */
-const UNWANTED = "its call was abandoned";
+const ABANDONED_REASON = "its call was abandoned";
 /**
  * How often a task that occupies a slot checks whether its children can start. Most waiting tasks are parked sooner.
  */
@@ -28,19 +28,19 @@ const FIRST_WATCH_MS = 100;
 /** How often a task that cannot be parked retries a child whose price did not fit the budget. */
 const BUDGET_POLL_MS = 5_000;
 
-export interface Creation {
+export interface ChildCreation {
   request: { task: Fields; record: number | undefined };
   /** Whether the child is still needed. */
-  isWanted(): boolean;
+  isNeeded(): boolean;
   done(outcome: Child | Error): void;
 }
 
-export interface Created {
+export interface CreationResult {
   child?: Child;
   refusal?: Fields & { reason: string; message?: string; wait_ms?: number };
 }
 
-export const refusalError = (refusal: Created["refusal"] = { reason: "internal_error" }): MusterError =>
+export const refusalError = (refusal: CreationResult["refusal"] = { reason: "internal_error" }): MusterError =>
   new MusterError(refusal.message ?? refusal.reason, refusal.reason, refusal);
 
 /**
@@ -48,7 +48,7 @@ export const refusalError = (refusal: Created["refusal"] = { reason: "internal_e
  * instead of waiting, this function fails the task. The handler must not catch that error, because a replay after a
  * refund would take a different path.
  */
-export function budgetWaitMs(attempt: Attempt, refusal: Created["refusal"]): number {
+export function budgetWaitMs(attempt: Attempt, refusal: CreationResult["refusal"]): number {
   if (refusal?.reason === "budget_spent" && refusal.wait_ms === undefined) attempt.failWith(refusalError(refusal));
   return refusal?.wait_ms ?? 0;
 }
@@ -60,18 +60,18 @@ export class Children {
    * How long the task may sleep while children wait for the budget, or 0 if none waits. The server may wake it sooner.
    */
   budgetWaitMs = 0;
-  readonly #overBudget: Creation[] = [];
+  readonly #overBudget: ChildCreation[] = [];
   readonly #attempt: Attempt;
-  #queue: Creation[] = [];
+  #queue: ChildCreation[] = [];
   /** How many more open children the server allows. The number is unknown until the server rejects a child. */
-  #room = Infinity;
-  #ends = 0;
+  #capacity = Infinity;
+  #endedCount = 0;
   readonly #idsByDid = new Map<string, Promise<string>>();
   #lookups = 0;
   #isCreating = false;
   #isWatching = false;
   /** The children that could not start at the last check, but might start if this task were parked. */
-  #blocked = new Set<string>();
+  #blockedChildIds = new Set<string>();
 
   constructor(attempt: Attempt) {
     this.#attempt = attempt;
@@ -89,7 +89,7 @@ export class Children {
 
   /** Whether this attempt waits for a child that cannot start, possibly because the attempt occupies its slot. */
   get areBlocked(): boolean {
-    return this.#blocked.size > 0 && this.#awaited().some((child) => this.#blocked.has(child));
+    return this.#blockedChildIds.size > 0 && this.#awaitedChildIds().some((child) => this.#blockedChildIds.has(child));
   }
 
   /** Starts polling the server to keep `areBlocked` up to date. */
@@ -99,24 +99,24 @@ export class Children {
     void this.#watch();
   }
 
-  create(creation: Creation): void {
+  create(creation: ChildCreation): void {
     // The request is sent later, in a batch. An error at that point would not reach the operation that caused it.
-    const request = checkedJson("a child's options", creation.request) as Creation["request"];
+    const request = checkedJson("a child's options", creation.request) as ChildCreation["request"];
     checkedDepth("a child's input and options", request.task);
 
     const provider = request.task.provider_agent_id;
     if (isDid(provider)) return void this.#createForDid(provider, { ...creation, request });
     this.#queue.push({ ...creation, request });
-    this.#start();
+    this.#startSending();
   }
 
-  noteEnd(): void {
-    this.#ends += 1;
-    this.#room += 1;
-    this.#start();
+  onChildEnded(): void {
+    this.#endedCount += 1;
+    this.#capacity += 1;
+    this.#startSending();
   }
 
-  async #createForDid(did: string, creation: Creation): Promise<void> {
+  async #createForDid(did: string, creation: ChildCreation): Promise<void> {
     const lookup = this.#idsByDid.get(did) ?? agentId(this.#attempt.api, did).catch(throwFatalIfPermanent);
     this.#idsByDid.set(did, lookup);
     this.#lookups += 1;
@@ -133,7 +133,7 @@ export class Children {
     this.#attempt.changed.notify();
   }
 
-  #awaited(): string[] {
+  #awaitedChildIds(): string[] {
     return this.#attempt.replay.waits.flatMap(({ children = [] }) => [...children]);
   }
 
@@ -144,12 +144,12 @@ export class Children {
     await pause(FIRST_WATCH_MS);
     if (attempt.hasEnded) return;
 
-    const polls = replay.waits.some(({ until = Infinity }) => until < replay.now() + WATCH_MS);
-    if (replay.attempt === 1 || !(polls || replay.listening.length > 0)) await pause(WATCH_MS);
+    const wakesSoon = replay.waits.some(({ until = Infinity }) => until < replay.now() + WATCH_MS);
+    if (replay.attempt === 1 || !(wakesSoon || replay.listening.length > 0)) await pause(WATCH_MS);
 
     for (; !attempt.hasEnded; await pause(WATCH_MS)) {
       try {
-        if (this.#awaited().length > 0) await this.#look();
+        if (this.#awaitedChildIds().length > 0) await this.#refreshBlocked();
       } catch (error) {
         // An older server does not have this route.
         if (error instanceof NotFound) return;
@@ -157,30 +157,30 @@ export class Children {
     }
   }
 
-  async #look(): Promise<void> {
+  async #refreshBlocked(): Promise<void> {
     const { api, task, transport, changed } = this.#attempt;
     const path = `${pathOf("tasks", task.id)}/children/queued`;
     const queued = await api.request<{ for_rule: string[]; for_worker: string[] }>("GET", path);
-    this.#blocked = new Set([...queued.for_rule, ...(transport.needsSlot ? queued.for_worker : [])]);
+    this.#blockedChildIds = new Set([...queued.for_rule, ...(transport.needsSlot ? queued.for_worker : [])]);
     if (this.areBlocked) changed.notify();
   }
 
-  #waitForBudget(creation: Creation, ms: number): void {
-    if (this.#overBudget.length === 0) void this.#askBudgetAgain();
+  #waitForBudget(creation: ChildCreation, ms: number): void {
+    if (this.#overBudget.length === 0) void this.#retryOverBudget();
     this.#overBudget.push(creation);
     this.budgetWaitMs = Math.min(ms, this.budgetWaitMs || ms);
   }
 
-  async #askBudgetAgain(): Promise<void> {
+  async #retryOverBudget(): Promise<void> {
     await sleep(BUDGET_POLL_MS, undefined, { ref: false });
     if (this.#attempt.hasEnded) return;
     this.#queue = [...this.#overBudget.splice(0), ...this.#queue];
     this.budgetWaitMs = 0;
-    this.#start();
+    this.#startSending();
   }
 
-  #start(): void {
-    if (this.#isCreating || this.#queue.length === 0 || this.#room <= 0) return;
+  #startSending(): void {
+    if (this.#isCreating || this.#queue.length === 0 || this.#capacity <= 0) return;
     this.#isCreating = true;
     // The supervisor may be about to park the task, which would drop the request.
     this.#attempt.changed.notify();
@@ -196,50 +196,50 @@ export class Children {
     this.#attempt.changed.notify();
   }
 
-  #takeBatch(): Creation[] {
-    const batch: Creation[] = [];
-    for (let chars = 0; batch.length < Math.min(BATCH_MAX, this.#room) && chars < BATCH_CHARS; ) {
+  #takeBatch(): ChildCreation[] {
+    const batch: ChildCreation[] = [];
+    for (let chars = 0; batch.length < Math.min(BATCH_MAX, this.#capacity) && chars < BATCH_CHARS; ) {
       const next = this.#queue.shift();
       if (!next) break;
-      if (!next.isWanted()) continue;
+      if (!next.isNeeded()) continue;
       batch.push(next);
       chars += JSON.stringify(next.request).length;
     }
     return batch;
   }
 
-  async #send(batch: Creation[]): Promise<void> {
+  async #send(batch: ChildCreation[]): Promise<void> {
     const { api, task, outcomes } = this.#attempt;
-    const endsBefore = this.#ends;
-    this.#room -= batch.length;
+    const endedCountBefore = this.#endedCount;
+    this.#capacity -= batch.length;
     const children = batch.map(({ request }) => request);
-    const answers = await api.request<Created[]>("POST", `${pathOf("tasks", task.id)}/children`, { children });
+    const results = await api.request<CreationResult[]>("POST", `${pathOf("tasks", task.id)}/children`, { children });
 
-    const deferred: Creation[] = [];
-    for (const [place, creation] of batch.entries()) {
-      const { child, refusal } = answers[place] ?? {};
+    const deferred: ChildCreation[] = [];
+    for (const [index, creation] of batch.entries()) {
+      const { child, refusal } = results[index] ?? {};
       if (refusal?.setting === "limits.open_children_max" && refusal.limit !== 0) {
         deferred.push(creation);
       } else if (!child) {
-        this.#room += 1;
-        const ms = creation.isWanted() ? budgetWaitMs(this.#attempt, refusal) : 0;
+        this.#capacity += 1;
+        const ms = creation.isNeeded() ? budgetWaitMs(this.#attempt, refusal) : 0;
         if (ms > 0) this.#waitForBudget(creation, ms);
         else creation.done(refusalError(refusal));
-      } else if (child.status === "cancelled" && (child.error as Fields | null)?.message === UNWANTED) {
-        this.#room += 1;
+      } else if (child.status === "cancelled" && (child.error as Fields | null)?.message === ABANDONED_REASON) {
+        this.#capacity += 1;
         creation.request.task.key = `${String(creation.request.task.key)}+`;
         this.#queue.unshift(creation);
-      } else if (creation.isWanted() || this.#attempt.hasEnded) {
+      } else if (creation.isNeeded() || this.#attempt.hasEnded) {
         creation.done(child);
         if (hasEnded(child)) outcomes.childEnded(child);
       } else {
         // The call's race or try ended before the child had a record, so the server cannot cancel the child by itself.
-        await api.request("POST", `${pathOf("tasks", child.id)}/cancel`, { reason: UNWANTED }).catch(() => {});
+        await api.request("POST", `${pathOf("tasks", child.id)}/cancel`, { reason: ABANDONED_REASON }).catch(() => {});
       }
     }
 
     if (deferred.length === 0) return;
     this.#queue = [...deferred, ...this.#queue];
-    this.#room = this.#ends - endsBefore;
+    this.#capacity = this.#endedCount - endedCountBefore;
   }
 }

@@ -3,7 +3,7 @@
 import { pathOf } from "../client/api.js";
 import { warnOfUnknown } from "../client/options.js";
 import { taskRequest } from "../client/submission.js";
-import { resolve, type TaskType } from "../client/task-type.js";
+import { splitTarget, type TaskType } from "../client/task-type.js";
 import type { Fields, Json, TaskView } from "../client/values.js";
 import { type Attempt, warn } from "./attempt.js";
 import { digest } from "./digests.js";
@@ -53,9 +53,9 @@ async function cleanupStep<T>(attempt: Attempt, step: StepOptions, work: () => P
 async function post(attempt: Attempt, route: string, fields: Fields): Promise<{ id: string }> {
   const body = { attempt: attempt.claim.attempt, step: attempt.scope().key, ...fields };
   const path = `${pathOf("tasks", attempt.task.id)}/${route}`;
-  const answer = await attempt.endingIfLost(attempt.api.request<{ id: string }>("POST", path, body));
-  if (!answer) throw new Interrupted();
-  return answer;
+  const response = await attempt.interruptIfClaimLost(attempt.api.request<{ id: string }>("POST", path, body));
+  if (!response) throw new Interrupted();
+  return response;
 }
 
 /**
@@ -77,7 +77,7 @@ function warnIfWithdrawn(attempt: Attempt, capability: string, id: string): void
 export async function defer(
   attempt: Attempt,
   target: string | TaskType,
-  given: unknown,
+  rawInput: unknown,
   options: DeferOptions,
 ): Promise<Cleanup> {
   // The option is checked strictly, because ignoring a misplaced "unsuccessful" would undo the work of a completed
@@ -89,8 +89,8 @@ export async function defer(
 
   warnOfUnknown("a cleanup", options, ["when"]);
 
-  const [capability, type] = resolve(target);
-  const { input = null } = taskRequest(capability, checkedJson("a cleanup's input", given), {}, Boolean(type));
+  const [capability, type] = splitTarget(target);
+  const { input = null } = taskRequest(capability, checkedJson("a cleanup's input", rawInput), {}, Boolean(type));
   const step = { name: `defer ${capability}`, id: digest([input, when]) };
 
   const id = await cleanupStep(

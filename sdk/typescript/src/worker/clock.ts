@@ -1,9 +1,9 @@
 // The clock that sleeps and step records use.
 
 /** How far a test has moved the clock. */
-export const skipped = { ms: 0 };
+export const clockOffset = { ms: 0 };
 
-export const now = (): number => Date.now() + skipped.ms;
+export const now = (): number => Date.now() + clockOffset.ms;
 
 /** A task's `updated_at` may be a few milliseconds ahead of the server's own clock. */
 const SKEW_MS_MIN = 20;

@@ -8,17 +8,17 @@ import type { Accepted, Parsed, Schema } from "../client/schema.js";
 import { checkOutput, decodeInput, type TaskType } from "../client/task-type.js";
 import { type Fields, isFields, type Json, type TaskView } from "../client/values.js";
 import { Attempt } from "./attempt.js";
-import { Channel, type Listener, SILENCE_MS } from "./channel.js";
+import { Channel, type ChannelListener, SILENCE_MS } from "./channel.js";
 import { checkedJson } from "./encoding.js";
 import { type Middleware, withMiddleware } from "./middleware.js";
 import { Notifier } from "./notifier.js";
-import { addresseeOf, type News } from "./outcomes.js";
+import { recipientTaskId, type AgentEvent } from "./outcomes.js";
 import type { Signer } from "./signing.js";
 import { reasonOfRevocation } from "./stop-reason.js";
 import { supervise } from "./supervisor.js";
-import { attemptOf, outputOf, taskOf, type WorkerTask } from "./task.js";
+import { attemptOf, outputOf, createWorkerTask, type WorkerTask } from "./task.js";
 import { type Action, type Claim, sendByRest, type Transport } from "./transport.js";
-import type { Unwinding } from "./unwinding.js";
+import type { InterruptedHandlers } from "./unwinding.js";
 import type { Watchdog } from "./watchdog.js";
 
 /**
@@ -35,7 +35,7 @@ const DISCONNECTS_MAX = 2;
 const RENEW_MS = 3_000;
 const UPGRADE_POLL_MS = 2_000;
 /** How long a stopping worker waits for a reply from a server that may have stopped too. */
-const FAREWELL_MS = 1_000;
+const SHUTDOWN_REPLY_MS = 1_000;
 const STICKY_MS = 30_000;
 
 /**
@@ -109,12 +109,12 @@ export interface WorkerContext {
   name: string;
   signer: Signer;
   watchdog: Watchdog;
-  unwinding: Unwinding;
+  unwinding: InterruptedHandlers;
   onReadinessChange: () => void;
 }
 
 /** Writes the items that a handler yields to the stream, and returns the handler's result as JSON. */
-async function finish(result: unknown, task: WorkerTask): Promise<unknown> {
+async function collectOutput(result: unknown, task: WorkerTask): Promise<unknown> {
   const write = (item: unknown): Promise<void> =>
     isFields(item) ? task.part(item as WorkerPart) : task.write(item as string);
   return checkedJson("the handler's result", await outputOf(result, task.signal, write));
@@ -123,13 +123,13 @@ async function finish(result: unknown, task: WorkerTask): Promise<unknown> {
 /** Wraps a typed handler, so that its input is parsed and its output is checked against the schemas. */
 export function withType(handler: (task: WorkerTask, input: unknown) => unknown, type: TaskType): Handler {
   return async (task) => {
-    const output = await finish(await handler(task, await decodeInput(type, task.input)), task);
+    const output = await collectOutput(await handler(task, await decodeInput(type, task.input)), task);
     await checkOutput(type, output);
     return output;
   };
 }
 
-export class Consumer implements Transport, Listener {
+export class Consumer implements Transport, ChannelListener {
   readonly channel: Channel;
   readonly api: Api;
   readonly signer: Signer;
@@ -138,12 +138,12 @@ export class Consumer implements Transport, Listener {
   readonly #context: WorkerContext;
   readonly #attempts = new Set<Attempt>();
   /** The attempts that have a slot. The others wait for an interrupted handler to unwind. */
-  readonly #started = new Set<Attempt>();
+  readonly #startedAttempts = new Set<Attempt>();
   /** The newest attempt at each task. */
-  readonly #byTask = new Map<string | undefined, Attempt>();
+  readonly #attemptsByTaskId = new Map<string | undefined, Attempt>();
   readonly #changed = new Notifier();
   #slots: number;
-  #hasRecords = false;
+  #serverSupportsRecords = false;
 
   constructor(context: WorkerContext, registration: Registration) {
     this.api = context.api;
@@ -154,7 +154,7 @@ export class Consumer implements Transport, Listener {
     this.#slots = registration.slots;
   }
 
-  get heldTasks(): TaskView[] {
+  get claimedTasks(): TaskView[] {
     return [...this.#attempts].map(({ task }) => task);
   }
 
@@ -163,19 +163,19 @@ export class Consumer implements Transport, Listener {
   }
 
   async run(): Promise<void> {
-    const renewing = setInterval(() => {
+    const renewTimer = setInterval(() => {
       for (const attempt of this.#attempts) attempt.reportProgress();
-      const silent = [...this.#attempts].filter(
+      const dueForRenewal = [...this.#attempts].filter(
         ({ sentAt }) => this.channel.isReady && sentAt + RENEW_MS < performance.now(),
       );
 
-      void Promise.allSettled(silent.map((attempt) => attempt.send("renew")));
+      void Promise.allSettled(dueForRenewal.map((attempt) => attempt.send("renew")));
     }, RENEW_MS);
 
     try {
       await this.channel.run();
     } finally {
-      clearInterval(renewing);
+      clearInterval(renewTimer);
     }
   }
 
@@ -190,7 +190,7 @@ export class Consumer implements Transport, Listener {
     this.#slots = 0;
     for (const attempt of this.#attempts) {
       attempt.isDraining = true;
-      if (!this.#started.has(attempt)) attempt.interrupt("shutdown");
+      if (!this.#startedAttempts.has(attempt)) attempt.interrupt("shutdown");
     }
 
     if (this.#attempts.size === 0 && !this.channel.isReady) return;
@@ -204,7 +204,7 @@ export class Consumer implements Transport, Listener {
 
   async #closeSlots(fields: Fields = {}): Promise<void> {
     const ready = JSON.stringify({ slots: 0, name: this.#context.name, ...fields });
-    await Promise.race([this.channel.push("work.ready", ready), sleep(FAREWELL_MS, undefined, { ref: false })]);
+    await Promise.race([this.channel.push("work.ready", ready), sleep(SHUTDOWN_REPLY_MS, undefined, { ref: false })]);
   }
 
   releaseAll(): void {
@@ -222,7 +222,7 @@ export class Consumer implements Transport, Listener {
   }
 
   protected attemptAt(task: string): Attempt | undefined {
-    return this.#byTask.get(task);
+    return this.#attemptsByTaskId.get(task);
   }
 
   reportFailure({ claim }: Attempt, error: unknown): void {
@@ -235,7 +235,7 @@ export class Consumer implements Transport, Listener {
 
   async onJoin(): Promise<void> {
     await this.#awaitUpgrade();
-    const held = [...this.#attempts];
+    const claimedAttempts = [...this.#attempts];
     const { capability, version, continues, sticky } = this.#registration;
     const stickyMs = sticky === true ? STICKY_MS : Math.ceil(sticky || 0);
 
@@ -246,14 +246,14 @@ export class Consumer implements Transport, Listener {
       silence_ms: SILENCE_MS,
       capabilities: [capability],
       records: { version, continues },
-      holding: held.map(({ claim }) => claim),
+      holding: claimedAttempts.map(({ claim }) => claim),
     };
 
     const reply = await this.channel.pushOnce("work.ready", JSON.stringify(ready));
     const { lost, reasons } = reply as { lost: string[]; reasons?: Fields };
-    for (const attempt of held) {
-      attempt.outcomes.noteMessages();
-      attempt.outcomes.noteEvents();
+    for (const attempt of claimedAttempts) {
+      attempt.outcomes.signalMessages();
+      attempt.outcomes.signalEvents();
       attempt.outcomes.refreshSoon();
       if (lost.includes(attempt.task.id)) {
         attempt.interrupt(reasonOfRevocation(reasons?.[attempt.task.id]), { isLost: true });
@@ -261,14 +261,14 @@ export class Consumer implements Transport, Listener {
     }
   }
 
-  onEvent(event: string, payload: News & Partial<Claim> & { reason?: string }): void {
-    this.#byTask.get(addresseeOf(event, payload))?.onEvent(event, payload);
+  onEvent(event: string, payload: AgentEvent & Partial<Claim> & { reason?: string }): void {
+    this.#attemptsByTaskId.get(recipientTaskId(event, payload))?.onEvent(event, payload);
 
     const revokes = event === "task.revoked" || event === "task.assigned";
-    const earlier = revokes ? this.#byTask.get(payload.task_id ?? payload.task?.id) : undefined;
-    if (earlier && Number(earlier.claim.attempt) <= Number(payload.attempt)) {
-      earlier.interrupt(reasonOfRevocation(payload.reason), { isLost: true });
-      this.#attempts.delete(earlier);
+    const earlierAttempt = revokes ? this.#attemptsByTaskId.get(payload.task_id ?? payload.task?.id) : undefined;
+    if (earlierAttempt && Number(earlierAttempt.claim.attempt) <= Number(payload.attempt)) {
+      earlierAttempt.interrupt(reasonOfRevocation(payload.reason), { isLost: true });
+      this.#attempts.delete(earlierAttempt);
     }
 
     if (event === "task.assigned") void this.#runAttempt(new Attempt(this, payload as Claim));
@@ -279,17 +279,18 @@ export class Consumer implements Transport, Listener {
    * before it takes any task.
    */
   async #awaitUpgrade(): Promise<void> {
-    for (let asked = 0; !this.#hasRecords; asked += 1) {
-      if (asked === 1) {
+    for (let checks = 0; !this.#serverSupportsRecords; checks += 1) {
+      if (checks === 1) {
         console.warn(
           "Waiting until all nodes of Muster are upgraded. This library needs step records, which older nodes do " +
             "not support.",
         );
       }
 
-      if (asked > 0) await sleep(UPGRADE_POLL_MS);
+      if (checks > 0) await sleep(UPGRADE_POLL_MS);
       try {
-        this.#hasRecords = (await this.channel.pushOnce("work.ready", '{"slots":0,"records":{}}')).records === true;
+        this.#serverSupportsRecords =
+          (await this.channel.pushOnce("work.ready", '{"slots":0,"records":{}}')).records === true;
       } catch (error) {
         if (!(error instanceof MusterError && error.code === "upgrade_pending")) throw error;
       }
@@ -300,8 +301,8 @@ export class Consumer implements Transport, Listener {
   #mayStart(attempt: Attempt): boolean {
     const { unwinding } = this.#context;
     if (unwinding.isEmpty || attempt.hasEnded) return true;
-    const taken = unwinding.countOf(this) + [...this.#started].filter(({ hasEnded }) => !hasEnded).length;
-    return taken < this.#registration.slots && !unwinding.conflictsWith(attempt);
+    const usedSlots = unwinding.countOf(this) + [...this.#startedAttempts].filter(({ hasEnded }) => !hasEnded).length;
+    return usedSlots < this.#registration.slots && !unwinding.conflictsWith(attempt);
   }
 
   async #runAttempt(attempt: Attempt): Promise<void> {
@@ -309,14 +310,14 @@ export class Consumer implements Transport, Listener {
     const { timeoutMs } = this.#registration;
 
     this.#attempts.add(attempt);
-    this.#byTask.set(attempt.task.id, attempt);
+    this.#attemptsByTaskId.set(attempt.task.id, attempt);
     const unwatch = watchdog.watch(attempt.claim);
     attempt.signal.addEventListener("abort", () => void unwinding.add(attempt), { once: true });
     if (this.#slots === 0) attempt.interrupt("shutdown");
 
     const handler = (): Promise<unknown> => {
       if (timeoutMs !== undefined) watchdog.startTimeout(attempt.claim, timeoutMs);
-      return callHandler(this.#registration, taskOf(attempt));
+      return callHandler(this.#registration, createWorkerTask(attempt));
     };
 
     try {
@@ -326,23 +327,23 @@ export class Consumer implements Transport, Listener {
       // If the event loop was blocked, this assignment may be stale, and another worker may have the task by now.
       if (watchdog.wasBlocked) await attempt.send("renew");
       while (!this.#mayStart(attempt)) await unwinding.changed.wait();
-      this.#started.add(attempt);
+      this.#startedAttempts.add(attempt);
       await supervise(attempt, handler, timeoutMs);
     } catch (error) {
       console.error(`task ${attempt.task.id}: cannot tell the server that the attempt has ended:`, error);
     }
 
     unwatch();
-    if (this.#byTask.get(attempt.task.id) === attempt) this.#byTask.delete(attempt.task.id);
+    if (this.#attemptsByTaskId.get(attempt.task.id) === attempt) this.#attemptsByTaskId.delete(attempt.task.id);
     this.#attempts.delete(attempt);
-    this.#started.delete(attempt);
+    this.#startedAttempts.delete(attempt);
     this.#changed.notify();
     unwinding.changed.notify();
   }
 }
 
 export function callHandler({ handler, capability, middleware }: Registration, task: WorkerTask): Promise<unknown> {
-  const run = async (): Promise<unknown> => finish(await handler(task), task);
+  const run = async (): Promise<unknown> => collectOutput(await handler(task), task);
   if (!middleware?.length) return run();
   const attempt = attemptOf(task);
   attempt.wrapStep = (name, work) => withMiddleware(attempt, middleware, { kind: "step", name, task }, work);

@@ -11,7 +11,7 @@
 // the clock of its branch to second 3. That clock runs while "ship" runs, and the sleep ends only if the clock reaches
 // second 15. docs/replay-contract.md has the rules.
 
-import { isFinished, type Kind, type Records, type StepRecord } from "./records.js";
+import { isFinished, type RecordKind, type Records, type StepRecord } from "./records.js";
 
 /**
  * A clock pauses for this long after a wait, so that the code before the next operation does not decide a close race.
@@ -23,20 +23,20 @@ const HEAD_START_MS = 2_000;
 const START_MS = 1_000;
 
 /** A point on a race's timeline. */
-export interface Position {
+export interface RacePosition {
   time: number;
   /** The first tie-breaker: the time at which the server stored the outcome of the branch's last wait. */
-  stored: number;
+  storedAt: number;
   /** The second tie-breaker: the number of the event that ended that wait. */
-  number: number;
+  eventNumber: number;
 }
 
-const isBefore = (a: Position, b: Position): boolean =>
-  (a.time - b.time || a.stored - b.stored || a.number - b.number) < 0;
+const isBefore = (a: RacePosition, b: RacePosition): boolean =>
+  (a.time - b.time || a.storedAt - b.storedAt || a.eventNumber - b.eventNumber) < 0;
 
 /** A branch's virtual clock. It lags behind the real time if the worker resumed the task late. */
-interface Clock {
-  position: Position;
+interface BranchClock {
+  position: RacePosition;
   /** The real time at which the clock starts to run. */
   runsFrom: number;
   /** Whether the clock jumps to the real time at `runsFrom`, because no record shows what the branch did before. */
@@ -64,29 +64,30 @@ interface Backoff {
   since: number;
 }
 
-function startClock(position: Position, runsFrom: number, timerSetAt = 0): Clock {
+function startClock(position: RacePosition, runsFrom: number, timerSetAt = 0): BranchClock {
   return { position, runsFrom, origin: position.time, since: runsFrom, timerSetAt };
 }
 
-const clockAt = (time: number, runsFrom: number): Clock => startClock({ time, stored: time, number: 0 }, runsFrom);
+const clockAt = (time: number, runsFrom: number): BranchClock =>
+  startClock({ time, storedAt: time, eventNumber: 0 }, runsFrom);
 
-function read({ position, runsFrom, jumps }: Clock, now: number): Position {
+function readClock({ position, runsFrom, jumps }: BranchClock, now: number): RacePosition {
   if (now < runsFrom) return position;
   const time = jumps ? now : position.time + now - runsFrom;
   return { ...position, time };
 }
 
 // A race, one of its branches, or an operation inside a branch.
-export class Contender {
-  readonly inner = new Set<Contender>();
+export class RaceParticipant {
+  readonly children = new Set<RaceParticipant>();
   /** A wait cannot end before this time, even if its event was stored earlier. */
   readonly began: number;
   /** The position at which the operation ends or its function starts, once that is known. */
-  end: Position | undefined;
+  end: RacePosition | undefined;
   /** Whether the operation is being held back for its competitors. */
   isHeld = false;
   /** Set while the operation waits. The function returns whether the wait may have ended. */
-  hasNews: (() => unknown) | undefined;
+  mayHaveEnded: (() => unknown) | undefined;
   /** The real time at which the server was last asked for the outcome of the wait. */
   checkedAt = 0;
   isBeingChecked = false;
@@ -98,37 +99,37 @@ export class Contender {
   #isCommitting = false;
 
   constructor(
-    readonly parent: Contender | undefined,
-    readonly kind: Kind,
+    readonly parent: RaceParticipant | undefined,
+    readonly kind: RecordKind,
     readonly key: string,
-    public clock: Clock,
+    public clock: BranchClock,
     now: number,
   ) {
     this.#isWait = kind !== "step" && kind !== "branch" && kind !== "race";
     // The work of a step or a nested race starts only now, so its timeouts must not count from an earlier wait.
     if (!this.#isWait || parent?.kind === "step") this.clock = { ...clock, followsWait: false };
-    const reached = read(clock, now).time;
+    const reached = readClock(clock, now).time;
     this.began = reached - clock.position.time > START_MS ? reached : clock.position.time;
-    parent?.inner.add(this);
+    parent?.children.add(this);
   }
 
   /** Returns the position of the end of a wait whose outcome the server stored at the given time. */
-  positionOf(stored: number, number = 0): Position {
-    return { time: Math.max(stored, this.began), stored, number };
+  positionOf(storedAt: number, eventNumber = 0): RacePosition {
+    return { time: Math.max(storedAt, this.began), storedAt, eventNumber };
   }
 
   /** Returns the current position, for the start of a step or the end of a branch. */
-  position(now: number): Position {
+  position(now: number): RacePosition {
     const { jumps, runsFrom, outsideEnd = now } = this.clock;
     if (this.end) return this.end;
-    if (!jumps) return read(this.clock, now);
+    if (!jumps) return readClock(this.clock, now);
 
     const time = now < runsFrom ? outsideEnd : now;
-    return read(clockAt(time, now), now);
+    return readClock(clockAt(time, now), now);
   }
 
   /** Starts holding the operation back for its competitors. A timer passes the real time at which it was set. */
-  hold(end: Position, timerSetAt?: number): void {
+  hold(end: RacePosition, timerSetAt?: number): void {
     this.end = end;
     this.isHeld = true;
     this.#isTimer = timerSetAt !== undefined;
@@ -142,27 +143,27 @@ export class Contender {
 
   /** A timer that directly follows a wait counts from the end of that wait, however late the worker is. */
   timerStart(now: number): number {
-    const reached = read(this.clock, now).time;
+    const reached = readClock(this.clock, now).time;
     return this.clock.followsWait && now - reached > PAUSE_MS ? reached : now;
   }
 
   /** Yields the competitors: the innermost open operations of the other branches, in every enclosing race. */
-  *rivals(): Generator<Contender> {
+  *competitors(): Generator<RaceParticipant> {
     const { parent } = this;
     if (!parent) return;
     if (parent.kind === "race") {
-      for (const branch of parent.inner) {
+      for (const branch of parent.children) {
         if (branch !== this) yield* branch.#innermost();
       }
     }
-    yield* parent.rivals();
+    yield* parent.competitors();
   }
 
   /**
    * Returns how long this operation holds back the competitor `held`. Infinity means until this operation's state
    * changes. `isReplaying` is true if this operation may still reach recorded operations that ended long ago.
    */
-  delayMs(held: Contender, now: number, isReplaying: boolean): number {
+  delayMs(held: RaceParticipant, now: number, isReplaying: boolean): number {
     const { end } = held;
     if (!end) return 0;
     if (this.end && !(this.#isCommitting && this.kind === "step")) return isBefore(this.end, end) ? Infinity : 0;
@@ -170,11 +171,11 @@ export class Contender {
     const backoffMs = this.#backoffHoldsUntil(held) - now;
     if (backoffMs > 0) return backoffMs;
 
-    if (this.hasNews && !this.isBeingChecked && !this.hasNews()) return 0;
-    if (this.#isWait || this.hasNews) return this.began <= end.time ? Infinity : 0;
+    if (this.mayHaveEnded && !this.isBeingChecked && !this.mayHaveEnded()) return 0;
+    if (this.#isWait || this.mayHaveEnded) return this.began <= end.time ? Infinity : 0;
 
     const { position, runsFrom, jumps, since } = this.clock;
-    if (!isBefore(read(this.clock, now), end) || !(isReplaying || this.#lagCounts(held, since))) return 0;
+    if (!isBefore(readClock(this.clock, now), end) || !(isReplaying || this.#lagCounts(held, since))) return 0;
     return Math.max(0, runsFrom + (jumps ? 0 : end.time - position.time) + 1 - now);
   }
 
@@ -182,17 +183,17 @@ export class Contender {
   get awaitsBackoff(): boolean {
     // Parking would repeat a branch's own code, and would fail the task if a question has expired.
     if (!this.isHeld || !["sleep", "event", "call"].includes(this.kind)) return false;
-    return [...this.rivals()].some((rival) => rival.#backoffHoldsUntil(this) > 0);
+    return [...this.competitors()].some((competitor) => competitor.#backoffHoldsUntil(this) > 0);
   }
 
   /**
    * Records the end of a wait outside the race. If a branch without operations continues right afterwards, the branch
    * is assumed to have awaited that wait.
    */
-  noteOutsideEnd(stored: number, now: number): void {
+  recordOutsideWaitEnd(storedAt: number, now: number): void {
     const { clock } = this;
-    if (this.kind === "branch" && clock.jumps && this.inner.size === 0) {
-      this.clock = { ...clock, outsideEnd: Math.max(stored, clock.position.time), runsFrom: now + START_MS };
+    if (this.kind === "branch" && clock.jumps && this.children.size === 0) {
+      this.clock = { ...clock, outsideEnd: Math.max(storedAt, clock.position.time), runsFrom: now + START_MS };
     }
   }
 
@@ -209,23 +210,24 @@ export class Contender {
     this.end = undefined;
     if (!end) return;
 
-    const restarted = (pauseMs: number): Clock => startClock(end, now + pauseMs, clock.timerSetAt);
+    const restarted = (pauseMs: number): BranchClock => startClock(end, now + pauseMs, clock.timerSetAt);
     const pauseMs = this.kind === "step" ? 0 : PAUSE_MS;
 
     if (!hasWaited && (clock.jumps || this.#isRestored)) {
       this.clock = { ...restarted(pauseMs), followsWait: clock.followsWait };
     } else if (this.#isCommitting) {
-      this.clock = { ...clock, position: read(clock, now), runsFrom: Math.max(now, clock.runsFrom) };
+      this.clock = { ...clock, position: readClock(clock, now), runsFrom: Math.max(now, clock.runsFrom) };
     } else if (!hasWaited) {
       this.clock = { ...clock, position: end, runsFrom: Math.max(now + pauseMs, clock.runsFrom) };
     } else if (!this.#isWait) {
       // A pause after each backoff would slow the clock of a step that polls.
       this.clock = restarted(0);
-    } else if (clock.hasWaited && end.stored <= clock.position.time) {
+    } else if (clock.hasWaited && end.storedAt <= clock.position.time) {
       // Without this, a branch that works through a backlog of events would stop its clock.
       this.clock = { ...clock, followsWait: true };
     } else {
-      const isTied = end.stored < end.time && [...this.rivals()].some((rival) => rival.end?.time === end.time);
+      const isTied =
+        end.storedAt < end.time && [...this.competitors()].some((competitor) => competitor.end?.time === end.time);
       this.clock = { ...restarted(isTied ? HEAD_START_MS : PAUSE_MS), hasWaited: true, followsWait: true };
     }
   }
@@ -233,7 +235,7 @@ export class Contender {
   /** Passes the clock on to the enclosing operation, unless this operation was aborted. */
   leave(now: number): void {
     const { parent } = this;
-    parent?.inner.delete(this);
+    parent?.children.delete(this);
     if (!parent || !this.end || this.isHeld) return;
     if (parent.kind === "race") parent.end = this.end;
     this.resume(now, this.#isWait);
@@ -243,7 +245,7 @@ export class Contender {
 
   /** Restores the end of an operation that an earlier attempt has finished. Such an operation wins every tie. */
   restore({ state, ended_ms, attempt }: StepRecord): void {
-    this.end = { time: state?.at ?? ended_ms ?? this.began, stored: 0, number: 0 };
+    this.end = { time: state?.at ?? ended_ms ?? this.began, storedAt: 0, eventNumber: 0 };
     this.clock = startClock(this.end, 0);
     this.#isRestored = true;
     // A retry may repeat the timer after an inherited wait, and that timer starts anew.
@@ -254,22 +256,22 @@ export class Contender {
    * Whether this branch, whose code has run since the real time `since`, may catch up on its clock's lag before the
    * competitor `held` continues.
    */
-  #lagCounts(held: Contender, since: number): boolean {
+  #lagCounts(held: RaceParticipant, since: number): boolean {
     // A lag that arose before the competitor's timer was set has not used up any of the time that the timer allows.
     if (this.clock.origin + START_MS < held.clock.timerSetAt) return false;
     return held.#isTimer || (held.end !== undefined && held.end.time < since);
   }
 
   /** Returns the real time until which this step's retry delay holds back the competitor `held`, or 0. */
-  #backoffHoldsUntil(held: Contender): number {
+  #backoffHoldsUntil(held: RaceParticipant): number {
     if (!this.backoff || !held.end) return 0;
     const { at, until, since } = this.backoff;
     return at < held.end.time && this.#lagCounts(held, since) ? until + held.end.time - at : 0;
   }
 
-  *#innermost(): Generator<Contender> {
-    if (this.end || this.inner.size === 0) yield this;
-    else for (const contender of this.inner) yield* contender.#innermost();
+  *#innermost(): Generator<RaceParticipant> {
+    if (this.end || this.children.size === 0) yield this;
+    else for (const participant of this.children) yield* participant.#innermost();
   }
 }
 
@@ -286,27 +288,27 @@ function firstStart(records: Records, key: string, now: number): number {
  * Returns the participant for an operation that starts, or `undefined` outside races. A wait for `task.map` results
  * counts as a call.
  */
-export function join(
-  parent: Contender | undefined,
-  kind: Kind,
+export function joinRace(
+  parent: RaceParticipant | undefined,
+  kind: RecordKind,
   key: string,
   records: Records,
   now: number,
-): Contender | undefined {
+): RaceParticipant | undefined {
   if (!parent && kind !== "race") return undefined;
-  if (!parent) return new Contender(undefined, kind, key, clockAt(firstStart(records, key, now), now), now);
+  if (!parent) return new RaceParticipant(undefined, kind, key, clockAt(firstStart(records, key, now), now), now);
 
   const record = records.get(key);
-  const isEmpty = records.inside(key).length === 0;
+  const hasNoInnerRecords = records.inside(key).length === 0;
   let { clock } = parent;
-  if (kind === "branch" && isEmpty && records.get(parent.key)) {
+  if (kind === "branch" && hasNoInnerRecords && records.get(parent.key)) {
     clock = { ...startClock(clock.position, now + START_MS), jumps: true };
-  } else if (kind === "step" && isEmpty && record && record.status !== "waiting") {
+  } else if (kind === "step" && hasNoInnerRecords && record && record.status !== "waiting") {
     // The step was cut short, and the time since then counts against its branch.
     clock = clockAt(now, now);
   }
 
-  const contender = new Contender(parent, kind, key, clock, now);
-  if (record && ((kind === "call" && record.status === "failed") || isFinished(record))) contender.restore(record);
-  return contender;
+  const participant = new RaceParticipant(parent, kind, key, clock, now);
+  if (record && ((kind === "call" && record.status === "failed") || isFinished(record))) participant.restore(record);
+  return participant;
 }

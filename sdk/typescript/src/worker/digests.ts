@@ -16,7 +16,7 @@ const hashOf = (text: string): string => createHash("sha256").update(text).diges
 
 /** Hashes a JSON value. The order of keys and the signatures in file URLs do not affect the hash. */
 export function digest(value: unknown): string {
-  const sorted = (_: string, item: unknown): unknown =>
+  const sortKeys = (_: string, item: unknown): unknown =>
     isFields(item)
       ? Object.fromEntries(
           Object.keys(item)
@@ -24,7 +24,7 @@ export function digest(value: unknown): string {
             .map((name) => [name, item[name]]),
         )
       : item;
-  return hashOf(withoutSignatures(JSON.stringify(value ?? null, sorted)));
+  return hashOf(withoutSignatures(JSON.stringify(value ?? null, sortKeys)));
 }
 
 const quoted = (text: string): string => withoutSignatures(JSON.stringify(text));
@@ -45,8 +45,8 @@ export class TextDigest {
     const text = this.#unhashed;
     // The tail is not hashed yet, because more text could complete a surrogate pair or a signed URL there. Such a URL
     // starts with "h" and has no space.
-    const word = text.lastIndexOf(" ") + 1;
-    const end = word + text.slice(word).search(/h|[\ud800-\udbff]?$/);
+    const lastWordStart = text.lastIndexOf(" ") + 1;
+    const end = lastWordStart + text.slice(lastWordStart).search(/h|[\ud800-\udbff]?$/);
     this.#hash.update(quoted(text.slice(0, end)).slice(1, -1));
     this.#unhashed = text.slice(end);
     return [this.#length, this.#hash.copy().update(quoted(this.#unhashed).slice(1)).digest("hex").slice(0, 24)];
@@ -57,7 +57,7 @@ export class TextDigest {
  * Whether an object is plain data. An object with methods, such as the task or a client, may change and still be the
  * same argument.
  */
-function isData(value: object): boolean {
+function isPlainData(value: object): boolean {
   const prototype: unknown = Object.getPrototypeOf(value);
   return (
     (prototype === Object.prototype || prototype === null) &&
@@ -71,45 +71,45 @@ function isData(value: object): boolean {
 export function digestOfArguments(args: unknown[]): string {
   if (args.length === 0) return PARTIAL;
 
-  let values = 0;
-  let chars = 0;
-  let isWhole = true;
+  let valueCount = 0;
+  let charCount = 0;
+  let isComplete = true;
 
-  function unknown(): string {
-    isWhole = false;
+  function markPartial(): string {
+    isComplete = false;
     return PARTIAL;
   }
 
   function text(given: string): string {
-    const whole = withoutSignatures(given);
-    const read = whole.slice(0, Math.max(0, CHARS_MAX - chars));
-    chars += read.length;
-    return `${whole.length}:${read}${read.length < whole.length ? unknown() : ""}`;
+    const fullText = withoutSignatures(given);
+    const included = fullText.slice(0, Math.max(0, CHARS_MAX - charCount));
+    charCount += included.length;
+    return `${fullText.length}:${included}${included.length < fullText.length ? markPartial() : ""}`;
   }
 
-  function list(items: unknown[]): string {
-    const read = [];
+  function describeList(items: unknown[]): string {
+    const included = [];
     for (const item of items) {
-      if (values >= VALUES_MAX) return `[${items.length}:${read.join()}${unknown()}]`;
-      read.push(describe(item));
+      if (valueCount >= VALUES_MAX) return `[${items.length}:${included.join()}${markPartial()}]`;
+      included.push(describe(item));
     }
-    return `[${read.join()}]`;
+    return `[${included.join()}]`;
   }
 
   function describe(value: unknown): string {
-    values += 1;
+    valueCount += 1;
     if (typeof value === "string") return text(value);
-    if (typeof value === "function" || typeof value === "symbol") return unknown();
+    if (typeof value === "function" || typeof value === "symbol") return markPartial();
     if (typeof value !== "object" || value === null) return String(value);
-    if (Array.isArray(value)) return list(value);
+    if (Array.isArray(value)) return describeList(value);
     if (value instanceof Date || value instanceof URL) return text(String(value.toJSON()));
     if (value instanceof Uint8Array) return text(Buffer.from(value.subarray(0, CHARS_MAX + 1)).toString("latin1"));
-    if (!isData(value)) return unknown();
+    if (!isPlainData(value)) return markPartial();
 
     const entries = Object.entries(value).sort(([a], [b]) => (a < b ? -1 : 1));
-    return `{${list(entries.flat())}}`;
+    return `{${describeList(entries.flat())}}`;
   }
 
-  const hash = hashOf(list(args));
-  return isWhole ? hash : PARTIAL + hash;
+  const hash = hashOf(describeList(args));
+  return isComplete ? hash : PARTIAL + hash;
 }

@@ -3,7 +3,7 @@
 
 import { toMicros } from "../client/amounts.js";
 import { Fatal, throwFatalIfPermanent } from "./errors.js";
-import type { State } from "./records.js";
+import type { RecordState } from "./records.js";
 
 const TAG = "$muster";
 /**
@@ -30,7 +30,7 @@ function wouldBeEmptied(item: object): boolean {
   );
 }
 
-function refuseLosses(_: string, item: unknown): unknown {
+function rejectLossyValue(_: string, item: unknown): unknown {
   if (typeof item === "object" && item !== null && wouldBeEmptied(item)) {
     throw new TypeError(`a ${item.constructor.name} would become {} in JSON and lose its contents`);
   }
@@ -49,7 +49,7 @@ function stringify(what: string, value: unknown, replacer: Replacer): string {
 
 /** Returns the value after a round trip through JSON. Throws `Fatal` if the value cannot be represented. */
 export function checkedJson(what: string, value: unknown): unknown {
-  return value === undefined ? undefined : JSON.parse(stringify(what, value, refuseLosses));
+  return value === undefined ? undefined : JSON.parse(stringify(what, value, rejectLossyValue));
 }
 
 /** Checks the depth of JSON that is sent later or in a batch, where the server's error would not reach the handler. */
@@ -92,22 +92,25 @@ const VIEWS: Record<string, new (buffer: ArrayBuffer) => unknown> = {
  * Returns the type tag and the JSON representation of a value that plain JSON would change. It takes the value before
  * `toJSON` is applied.
  */
-function tagOf(given: unknown): [string, unknown] | undefined {
-  if (typeof given === "bigint") return ["bigint", String(given)];
-  if (typeof given === "number") return Number.isFinite(given) ? undefined : ["number", String(given)];
-  if (typeof given !== "object" || given === null) return undefined;
-  if (Buffer.isBuffer(given)) return ["Buffer", base64(given)];
-  if (given instanceof Uint8Array) return ["Uint8Array", base64(given)];
-  if (given instanceof ArrayBuffer) return ["ArrayBuffer", base64(new Uint8Array(given))];
-  if (ArrayBuffer.isView(given) && Object.hasOwn(VIEWS, given.constructor.name)) {
-    return ["view", [given.constructor.name, base64(new Uint8Array(given.buffer, given.byteOffset, given.byteLength))]];
+function tagOf(original: unknown): [string, unknown] | undefined {
+  if (typeof original === "bigint") return ["bigint", String(original)];
+  if (typeof original === "number") return Number.isFinite(original) ? undefined : ["number", String(original)];
+  if (typeof original !== "object" || original === null) return undefined;
+  if (Buffer.isBuffer(original)) return ["Buffer", base64(original)];
+  if (original instanceof Uint8Array) return ["Uint8Array", base64(original)];
+  if (original instanceof ArrayBuffer) return ["ArrayBuffer", base64(new Uint8Array(original))];
+  if (ArrayBuffer.isView(original) && Object.hasOwn(VIEWS, original.constructor.name)) {
+    return [
+      "view",
+      [original.constructor.name, base64(new Uint8Array(original.buffer, original.byteOffset, original.byteLength))],
+    ];
   }
-  if (given instanceof Map) return ["Map", [...given]];
-  if (given instanceof Set) return ["Set", [...given]];
-  return TAG in given ? ["object", Object.entries(given)] : undefined;
+  if (original instanceof Map) return ["Map", [...original]];
+  if (original instanceof Set) return ["Set", [...original]];
+  return TAG in original ? ["object", Object.entries(original)] : undefined;
 }
 
-const REVIVERS: Record<string, (form: never) => unknown> = {
+const REVIVERS: Record<string, (encoded: never) => unknown> = {
   bigint: BigInt,
   number: Number,
   Buffer: (text: string) => Buffer.from(text, "base64"),
@@ -124,20 +127,20 @@ function isDeeperThan(value: unknown, levels: number): boolean {
   return levels === 0 || Object.values(value).some((item) => isDeeperThan(item, levels - 1));
 }
 
-export interface Encoded {
+export interface EncodedResult {
   result?: unknown;
-  state?: State;
+  state?: RecordState;
 }
 
 /** Returns the record fields that store a value. */
-export function encodeResult(what: string, value: unknown): Encoded {
+export function encodeResult(what: string, value: unknown): EncodedResult {
   if (value === undefined) return {};
   if (typeof value === "string" && !/\p{Surrogate}/u.test(value)) return { result: value };
 
-  const state: State = {};
+  const state: RecordState = {};
   const text = stringify(what, value, function (name, item) {
     const tag = tagOf(this[name]);
-    if (!tag) return refuseLosses(name, item);
+    if (!tag) return rejectLossyValue(name, item);
     state.tagged = true;
     return { [TAG]: tag[0], value: tag[1] };
   });
@@ -149,14 +152,15 @@ export function encodeResult(what: string, value: unknown): Encoded {
 }
 
 /** Returns a fresh copy of a stored result, because the handler may modify it. */
-export function decodeResult({ result, state = {} }: Encoded): unknown {
+export function decodeResult({ result, state = {} }: EncodedResult): unknown {
   if (!state.as_text && (typeof result !== "object" || result === null)) return result;
   const revive = (_: string, item: { [TAG]?: string; value: never } | null): unknown => {
     const reviver = REVIVERS[item?.[TAG] ?? ""];
     return reviver && item ? reviver(item.value) : item;
   };
 
-  return JSON.parse(state.as_text ? (result as string) : JSON.stringify(result), state.tagged ? revive : undefined);
+  const text = state.as_text ? (result as string) : JSON.stringify(result);
+  return JSON.parse(text, state.tagged ? revive : undefined);
 }
 
 /** Returns the amount in millionths. */

@@ -94,7 +94,7 @@ export const isFatal = (error: unknown): boolean =>
 export const isPermanent = (error: unknown): error is MusterError =>
   error instanceof MusterError && !(error instanceof Unavailable) && error.code !== "unreachable";
 
-export const isMissing = (error: unknown): boolean => error instanceof MusterError && error.code === "not_found";
+export const isNotFound = (error: unknown): boolean => error instanceof MusterError && error.code === "not_found";
 
 /** Rethrows an error, as `Fatal` if another try cannot help. */
 export function throwFatalIfPermanent(error: unknown): never {
@@ -120,16 +120,16 @@ export function printable(value: unknown): string {
 }
 
 // Returns the JSON form of an error, as the server stores it.
-export function describe(thrown: unknown, step?: string): object {
+export function errorToJson(thrown: unknown, step?: string): object {
   const error = thrown instanceof Error ? thrown : new Error(inspect(thrown));
   const name = error.name === "Error" ? error.constructor.name : printable(error.name);
-  const refusedStep = error instanceof MusterError && !(error instanceof TaskFailed) ? error.details.step : undefined;
+  const rejectedStep = error instanceof MusterError && !(error instanceof TaskFailed) ? error.details.step : undefined;
   const field = error instanceof TypeMismatch ? error.details.field : undefined;
   const user_message = error instanceof Fatal && typeof error.userMessage === "string" ? error.userMessage : undefined;
 
   return {
     type: error instanceof MusterError ? error.code : name,
     message: printable(error.message).slice(0, ERROR_CHARS_MAX) || name,
-    details: { traceback: error.stack?.slice(0, ERROR_CHARS_MAX), step: step ?? refusedStep, field, user_message },
+    details: { traceback: error.stack?.slice(0, ERROR_CHARS_MAX), step: step ?? rejectedStep, field, user_message },
   };
 }

@@ -8,13 +8,13 @@ import { InvalidRequest, MusterError } from "../client/errors.js";
 import type { Json } from "../client/values.js";
 import type { Attempt } from "./attempt.js";
 import { checkedString } from "./encoding.js";
-import { describe, Fatal, TimedOut } from "./errors.js";
+import { errorToJson, Fatal, TimedOut } from "./errors.js";
 import type { Inbox, StoredEvent } from "./inboxes.js";
 import { isFinished, type StepRecord } from "./records.js";
 import { orderOutcome, orderTimer, TIMER_MS_MAX, timerStart } from "./rivals.js";
 import type { Scope } from "./scope.js";
 import { libraryStep } from "./steps.js";
-import { makeTime, makeTimeAgain } from "./waits.js";
+import { extendDeadline, extendDeadlineForRetry } from "./waits.js";
 
 /** Only the server can send an event whose name begins with this. */
 export const DEAL_PREFIX = "muster:deal:";
@@ -41,7 +41,7 @@ export interface ReceiveOptions {
   default?: unknown;
 }
 
-function parsed(text: string): unknown {
+function parseJsonOrNull(text: string): unknown {
   try {
     return JSON.parse(text);
   } catch {
@@ -53,10 +53,15 @@ function parsed(text: string): unknown {
  * Converts a stored event. An event that an older library recorded keeps that library's shape, because a later step's
  * hash may include it.
  */
-function eventOf({ name, text, base64 = "", headers, query }: StoredEvent, isOlder: boolean): TaskEvent {
+function eventOf({ name, text, base64 = "", headers, query }: StoredEvent, isFromOlderLibrary: boolean): TaskEvent {
   const raw = new Uint8Array(text === undefined ? Buffer.from(base64, "base64") : Buffer.from(text));
-  if (isOlder) return { name, body: parsed(text ?? "null"), raw, headers: { ...headers } };
-  const event = { name, body: parsed(decodeText(raw, headers?.["content-type"])), raw, headers: { ...headers } };
+  if (isFromOlderLibrary) return { name, body: parseJsonOrNull(text ?? "null"), raw, headers: { ...headers } };
+  const event = {
+    name,
+    body: parseJsonOrNull(decodeText(raw, headers?.["content-type"])),
+    raw,
+    headers: { ...headers },
+  };
   // An event may be a step's argument, so one without a query must keep the hash that released workers have recorded.
   return query ? { ...event, query } : event;
 }
@@ -69,34 +74,34 @@ export async function receive(attempt: Attempt, name: string, options: ReceiveOp
   if (!Number.isFinite(options.timeoutMs ?? 0)) throw new Fatal("`timeoutMs` must be a number of milliseconds");
 
   const { inboxes, replay } = attempt;
-  let own: Scope | undefined;
+  let ownScope: Scope | undefined;
 
   async function work(scope: Scope, record: StepRecord | undefined): Promise<StoredEvent | undefined> {
-    own = scope;
+    ownScope = scope;
     if (!isFinished(record)) {
-      await run(attempt, scope, record, options);
+      await runReceive(attempt, scope, record, options);
     } else if (record.event) {
-      inboxes.held.set(scope, record.result as StoredEvent);
+      inboxes.undelivered.set(scope, record.result as StoredEvent);
     } else if (record.status === "caught") {
       const error = timedOut(name);
-      replay.noteFailure(scope, error);
+      replay.recordFailure(scope, error);
       throw error;
     }
 
     // A race must be decided before another branch receives its event and acts on it.
     if (scope.path.some(({ operation }) => operation.kind === "race")) await nextTurn();
-    return inboxes.held.get(scope);
+    return inboxes.undelivered.get(scope);
   }
 
   try {
     const event = await attempt.operation({ kind: "event", name: `event:${name}`, label: name }, work);
     // If the operation lost its race just before it ended, its event has been returned to the queue.
-    attempt.throwIfEnded(own);
-    if (own) inboxes.held.delete(own);
-    const isOlder = own !== undefined && replay.records.olderKeys.has(own.key);
-    return event ? eventOf(event, isOlder) : options.default;
+    attempt.throwIfEnded(ownScope);
+    if (ownScope) inboxes.undelivered.delete(ownScope);
+    const isFromOlderLibrary = ownScope !== undefined && replay.records.olderKeys.has(ownScope.key);
+    return event ? eventOf(event, isFromOlderLibrary) : options.default;
   } finally {
-    if (own && !attempt.hasEnded) attempt.wakeAll(inboxes.withdraw(own, replay.records));
+    if (ownScope && !attempt.hasEnded) attempt.wakeAll(inboxes.withdraw(ownScope, replay.records));
   }
 }
 
@@ -104,17 +109,17 @@ export async function receive(attempt: Attempt, name: string, options: ReceiveOp
 export async function receiveDeal(attempt: Attempt, id: string, timeoutMs?: number): Promise<unknown> {
   const name = DEAL_PREFIX + id;
   // The timeout only moves the task's deadline. After an outage, the server may send the event even later.
-  const timely = timeoutMs === undefined ? null : await receive(attempt, name, { timeoutMs, default: null });
-  return ((timely ?? (await receive(attempt, name, {}))) as TaskEvent<unknown>).body;
+  const timelyEvent = timeoutMs === undefined ? null : await receive(attempt, name, { timeoutMs, default: null });
+  return ((timelyEvent ?? (await receive(attempt, name, {}))) as TaskEvent<unknown>).body;
 }
 
-async function run(
+async function runReceive(
   attempt: Attempt,
   scope: Scope,
   record: StepRecord | undefined,
   options: ReceiveOptions,
 ): Promise<void> {
-  const inbox = attempt.inboxes.of(scope.label);
+  const inbox = attempt.inboxes.forName(scope.label);
   const ms = options.timeoutMs === undefined ? undefined : Math.max(0, Math.round(options.timeoutMs));
   const newUntil = ms === undefined ? undefined : timerStart(attempt, scope) + ms;
   const until = record?.status === "waiting" ? record.state?.until : newUntil;
@@ -123,10 +128,10 @@ async function run(
   if (until !== undefined) inbox.timeouts.set(scope, until);
 
   if (record?.status === "waiting") {
-    await makeTimeAgain(attempt, record);
+    await extendDeadlineForRetry(attempt, record);
   } else {
-    if (ms !== undefined) await makeTime(attempt, ms);
-    await attempt.begin(scope, until === undefined ? {} : { state: { until } });
+    if (ms !== undefined) await extendDeadline(attempt, ms);
+    await attempt.commitWaiting(scope, until === undefined ? {} : { state: { until } });
   }
 
   await awaitEvent(attempt, scope, inbox, until);
@@ -139,14 +144,14 @@ async function run(
   const event = inbox.timelyEventFor(scope);
   inbox.leave(scope, event);
   if (event) {
-    attempt.inboxes.held.set(scope, event);
+    attempt.inboxes.undelivered.set(scope, event);
     await attempt.finish(scope, { status: "completed", event: event.number, result: event });
   } else if ("default" in options) {
     await attempt.finish(scope, { status: "completed" });
   } else {
     // The failure is marked as final, because another try would only wait for the same time again.
     const error = timedOut(scope.label);
-    attempt.replay.noteFailure(scope, error, { error: describe(error), state: { exhausted: true } });
+    attempt.replay.recordFailure(scope, error, { error: errorToJson(error), state: { exhausted: true } });
     // The timeout is stored before the handler acts on it. Otherwise a replay could receive the event instead.
     await attempt.save(scope);
     throw error;
@@ -157,33 +162,37 @@ async function run(
 async function awaitEvent(attempt: Attempt, scope: Scope, inbox: Inbox, until: number | undefined): Promise<void> {
   const { now } = attempt.replay;
   for (;;) {
-    const leftMs = (until ?? Infinity) - now();
+    const remainingMs = (until ?? Infinity) - now();
     // Check the server once more, because an event that was stored in time wins even if its notification has not
     // arrived.
-    if (leftMs <= 0) inbox.isCurrent = false;
-    while (inbox.reading || (!inbox.isCurrent && !inbox.eventFor(scope))) {
-      inbox.reading ??= read(attempt, scope.label, inbox).finally(() => (inbox.reading = undefined));
-      await inbox.reading;
+    if (remainingMs <= 0) inbox.isCurrent = false;
+    while (inbox.pendingFetch || (!inbox.isCurrent && !inbox.eventFor(scope))) {
+      inbox.pendingFetch ??= fetchEvents(attempt, scope.label, inbox).finally(() => (inbox.pendingFetch = undefined));
+      await inbox.pendingFetch;
       attempt.throwIfEnded(scope);
     }
 
-    if (leftMs <= 0 || inbox.eventFor(scope)) return;
+    if (remainingMs <= 0 || inbox.eventFor(scope)) return;
 
-    let isOver = false;
-    const end = (): void => {
-      isOver = true;
+    let hasTimerFired = false;
+    const onTimer = (): void => {
+      hasTimerFired = true;
       attempt.wake(scope);
     };
-    const timer = setTimeout(end, Math.min(Math.max(0, (until ?? Infinity) - now()), TIMER_MS_MAX));
+    const timer = setTimeout(onTimer, Math.min(Math.max(0, (until ?? Infinity) - now()), TIMER_MS_MAX));
     const wait = { event: scope.label, ...(until !== undefined && { until }) };
     await attempt
-      .wait(scope, wait, () => isOver || now() >= (until ?? Infinity) || !inbox.isCurrent || inbox.eventFor(scope))
+      .wait(
+        scope,
+        wait,
+        () => hasTimerFired || now() >= (until ?? Infinity) || !inbox.isCurrent || inbox.eventFor(scope),
+      )
       .finally(() => clearTimeout(timer));
   }
 }
 
-async function read(attempt: Attempt, name: string, inbox: Inbox): Promise<void> {
-  const query = new URLSearchParams({ name, after: `${inbox.readTo}`, untaken: "true" });
+async function fetchEvents(attempt: Attempt, name: string, inbox: Inbox): Promise<void> {
+  const query = new URLSearchParams({ name, after: `${inbox.lastFetchedNumber}`, untaken: "true" });
   let events: StoredEvent[] | undefined;
   inbox.isCurrent = true;
 
@@ -200,8 +209,8 @@ async function read(attempt: Attempt, name: string, inbox: Inbox): Promise<void>
   }
 
   for (const event of events) {
-    inbox.readTo = event.number;
-    if (!inbox.givenBack.has(event.number)) inbox.add(event);
+    inbox.lastFetchedNumber = event.number;
+    if (!inbox.requeuedNumbers.has(event.number)) inbox.add(event);
   }
   attempt.wakeAll(inbox.receivers);
 }
@@ -210,15 +219,15 @@ async function read(attempt: Attempt, name: string, inbox: Inbox): Promise<void>
  * Creates a callback URL. This is a recorded step, because another worker may reach the server at a different address.
  */
 export function url(attempt: Attempt, name: string): Promise<string> {
-  async function ask(): Promise<string | undefined> {
+  async function createUrl(): Promise<string | undefined> {
     const path = `${pathOf("tasks", attempt.task.id)}/callbacks`;
     try {
-      return (await attempt.endingIfLost(attempt.api.request<{ url: string }>("POST", path, { name })))?.url;
+      return (await attempt.interruptIfClaimLost(attempt.api.request<{ url: string }>("POST", path, { name })))?.url;
     } catch (error) {
       if (!(error instanceof MusterError && ["invalid_payload", "limit_reached"].includes(error.code))) throw error;
       throw new Fatal(`cannot create a callback URL for the event '${name}': ${error.message}`, { cause: error });
     }
   }
 
-  return libraryStep(attempt, { name: `url of ${name}`, id: "url" }, ask, []) as Promise<string>;
+  return libraryStep(attempt, { name: `url of ${name}`, id: "url" }, createUrl, []) as Promise<string>;
 }

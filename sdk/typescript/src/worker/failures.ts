@@ -3,7 +3,7 @@
 // A scope is the handler or one of its operations. Its mark is the operation before which the stream has all of the
 // scope's output. A replay drops the scope's output until it reaches the mark.
 
-import { type Records, ROOT, stemOf, type StepRecord } from "./records.js";
+import { type Records, ROOT, keyPrefixOf, type StepRecord } from "./records.js";
 import type { Scope } from "./scope.js";
 
 interface Failure {
@@ -17,8 +17,8 @@ export class Failures {
   readonly #records: Records;
   readonly #failures = new Map<Scope, Failure>();
   /** The keys of the operations in the order in which they started. The map that follows has the index of each key. */
-  readonly #begun: string[] = [];
-  readonly #places = new Map<string, number>();
+  readonly #startedKeys: string[] = [];
+  readonly #indexByKey = new Map<string, number>();
   /** How many operations had begun at a scope's last write. */
   readonly #lastWrites = new Map<string, number>();
 
@@ -26,18 +26,18 @@ export class Failures {
     this.#records = records;
   }
 
-  noteBeginning({ key }: Scope): void {
-    this.#places.set(key, this.#begun.length);
-    this.#begun.push(key);
+  recordStart({ key }: Scope): void {
+    this.#indexByKey.set(key, this.#startedKeys.length);
+    this.#startedKeys.push(key);
   }
 
-  noteWrite({ key }: Scope): void {
-    this.#lastWrites.set(key, this.#begun.length);
+  recordWrite({ key }: Scope): void {
+    this.#lastWrites.set(key, this.#startedKeys.length);
   }
 
-  noteEnd(scope: Scope): void {
+  recordEnd(scope: Scope): void {
     const failure = this.#failures.get(scope);
-    if (failure) failure.endedAt = this.#begun.length;
+    if (failure) failure.endedAt = this.#startedKeys.length;
   }
 
   add(scope: Scope, error: unknown): void {
@@ -56,20 +56,20 @@ export class Failures {
     ];
 
     const inside = [...this.#failures.values()].filter(({ scope }) => scope.path.includes(outer));
-    const isLatest = ({ endedAt = this.#begun.length }: Failure): boolean => endedAt === this.#begun.length;
-    const blamed = new Set([...inside.filter(({ error }) => causes.includes(error)), ...inside.filter(isLatest)]);
+    const isLatest = ({ endedAt = this.#startedKeys.length }: Failure): boolean => endedAt === this.#startedKeys.length;
+    const unhandled = new Set([...inside.filter(({ error }) => causes.includes(error)), ...inside.filter(isLatest)]);
 
-    const moved = new Set([outer.key]);
-    const failed = [...blamed].map(({ scope }) => {
+    const movedScopes = new Set([outer.key]);
+    const failed = [...unhandled].map(({ scope }) => {
       // A child's end stays in the stream, since the next try finds the same child.
       if (scope.parent && scope.operation.kind !== "call") {
-        this.#moveMarkBack(scope.parent.key, this.#places.get(scope.key));
-        moved.add(scope.parent.key);
+        this.#moveMarkBack(scope.parent.key, this.#indexByKey.get(scope.key));
+        movedScopes.add(scope.parent.key);
       }
       return this.#records.put(scope.key, { status: "failed" });
     });
 
-    if (!outer.parent) this.#flagCleanup([...blamed]);
+    if (!outer.parent) this.#flagCleanup([...unhandled]);
     for (const { scope } of inside) this.#failures.delete(scope);
 
     // The operations after the last write may be those of `catch` or `finally`.
@@ -77,7 +77,7 @@ export class Failures {
     if (lastWrite !== undefined) this.#moveMarkBack(outer.key, lastWrite);
     else if (!outer.isReplaying) this.#records.marks.delete(outer.key);
     this.#lastWrites.delete(outer.key);
-    this.#recordMarks(moved);
+    this.#recordMarks(movedScopes);
     return failed;
   }
 
@@ -85,40 +85,42 @@ export class Failures {
    * Flags the operations that completed after a failure, because they may have undone earlier work. Operations with the
    * failed one's name are other iterations of a loop, and are not flagged.
    */
-  #flagCleanup(blamed: Failure[]): void {
-    const peerOf = ({ key, kind, name }: StepRecord): string => (kind === "call" ? `call ${name}` : stemOf(key));
-    const peers = new Set(blamed.flatMap(({ scope }) => this.#records.get(scope.key) ?? []).map(peerOf));
+  #flagCleanup(unhandled: Failure[]): void {
+    const loopIdOf = ({ key, kind, name }: StepRecord): string => (kind === "call" ? `call ${name}` : keyPrefixOf(key));
+    const failedLoopIds = new Set(unhandled.flatMap(({ scope }) => this.#records.get(scope.key) ?? []).map(loopIdOf));
 
     // The earliest failure is tracked per enclosing scope, because operations that start elsewhere belong to other
     // branches.
-    const firsts = new Map<number | undefined, number>();
-    for (const { scope, endedAt = Infinity } of blamed) {
+    const firstFailureByParent = new Map<number | undefined, number>();
+    for (const { scope, endedAt = Infinity } of unhandled) {
       const parent = this.#records.get(scope.key)?.parent;
-      firsts.set(parent, Math.min(firsts.get(parent) ?? Infinity, endedAt));
+      firstFailureByParent.set(parent, Math.min(firstFailureByParent.get(parent) ?? Infinity, endedAt));
     }
 
-    for (const [place, key] of this.#begun.entries()) {
+    for (const [index, key] of this.#startedKeys.entries()) {
       const record = this.#records.get(key);
       if (record?.status !== "completed" || (record.kind !== "step" && record.kind !== "call")) continue;
 
-      const followsFailure = place >= (firsts.get(record.parent) ?? Infinity);
-      if (followsFailure && !record.cleanup && !peers.has(peerOf(record))) this.#records.put(key, { cleanup: true });
+      const followsFailure = index >= (firstFailureByParent.get(record.parent) ?? Infinity);
+      if (followsFailure && !record.cleanup && !failedLoopIds.has(loopIdOf(record))) {
+        this.#records.put(key, { cleanup: true });
+      }
     }
   }
 
-  #moveMarkBack(key: string, place = Infinity): void {
+  #moveMarkBack(key: string, index = Infinity): void {
     const { marks } = this.#records;
-    const earlier = this.#begun.slice(place).find((begun) => begun.startsWith(`${key}/`));
-    if (earlier && Number(this.#places.get(marks.get(key) ?? ROOT)) >= place) marks.set(key, earlier);
+    const earlier = this.#startedKeys.slice(index).find((startedKey) => startedKey.startsWith(`${key}/`));
+    if (earlier && Number(this.#indexByKey.get(marks.get(key) ?? ROOT)) >= index) marks.set(key, earlier);
   }
 
   /** Stores the marks that have moved back in the handler's own record, because no operation's record has them. */
-  #recordMarks(moved: Set<string>): void {
+  #recordMarks(movedScopes: Set<string>): void {
     if (this.#records.size === 0) return;
     const earlier = Object.keys(this.#records.get(ROOT)?.marks?.scopes ?? {});
     // A completed step never runs again, and its marks would make this record grow with every retry.
     const marks = this.#records.marksOf(
-      [...earlier, ...moved].filter((key) => this.#records.get(key)?.status !== "completed"),
+      [...earlier, ...movedScopes].filter((key) => this.#records.get(key)?.status !== "completed"),
     );
     this.#records.put(ROOT, { kind: "handler", name: "", status: "running", marks });
   }

@@ -13,7 +13,7 @@ export const hasRunningStep = ({ open }: Scope): boolean =>
 export function mustHandOver({ isDraining, replay }: Attempt, { parent }: Scope): boolean {
   // Work inside a running step continues, because a handover would repeat that step.
   if (!isDraining || parent?.path.some(isStep)) return false;
-  if (!parent?.contender) return true;
+  if (!parent?.participant) return true;
   // A branch that waited here for other work to finish could lose its race because of the drain.
   const isBusyBranch = (scope: Scope): boolean =>
     scope.operation.kind === "branch" && !replay.listening.includes(scope);

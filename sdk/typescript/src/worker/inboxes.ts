@@ -25,28 +25,28 @@ export class Inbox {
   /** The events that have been fetched but not consumed, sorted by number. */
   events: StoredEvent[] = [];
   /** The highest event number that has been fetched. */
-  readTo = 0;
+  lastFetchedNumber = 0;
   /** The highest event number that a record has consumed. */
-  takenTo = 0;
-  readonly givenBack = new Set<number>();
+  lastConsumedNumber = 0;
+  readonly requeuedNumbers = new Set<number>();
   /** Whether the last fetch found no more events, and the server has not announced any since. */
   isCurrent = false;
-  reading: Promise<void> | undefined;
+  pendingFetch: Promise<void> | undefined;
 
   /**
    * The event number to report when the task is parked. The server wakes the task immediately if it has a later event.
    */
   get knownNumber(): number {
-    return this.events.length > 0 ? 0 : Math.max(this.readTo, this.takenTo);
+    return this.events.length > 0 ? 0 : Math.max(this.lastFetchedNumber, this.lastConsumedNumber);
   }
 
   /** Returns the event at a receiver's position in the queue, even if it came after the receiver's timeout. */
   eventFor(scope: Scope): StoredEvent | undefined {
-    let place = 0;
+    let index = 0;
     for (const receiver of this.receivers) {
-      const event = this.events[place];
+      const event = this.events[index];
       if (!event || receiver === scope) return event;
-      if (this.#isInTime(event, receiver)) place += 1;
+      if (this.#isInTime(event, receiver)) index += 1;
     }
     return undefined;
   }
@@ -74,10 +74,10 @@ export class Inbox {
 
 export class Inboxes {
   /** The events that operations have consumed but have not yet returned to the handler. */
-  readonly held = new Map<Scope, StoredEvent>();
+  readonly undelivered = new Map<Scope, StoredEvent>();
   readonly #byName = new Map<string, Inbox>();
 
-  of(name: string): Inbox {
+  forName(name: string): Inbox {
     const inbox = this.#byName.get(name) ?? new Inbox();
     this.#byName.set(name, inbox);
     return inbox;
@@ -85,7 +85,7 @@ export class Inboxes {
 
   restore(records: Records): void {
     for (const { name, event } of records.all()) {
-      if (event) this.of(name).takenTo = Math.max(this.of(name).takenTo, event);
+      if (event) this.forName(name).lastConsumedNumber = Math.max(this.forName(name).lastConsumedNumber, event);
     }
   }
 
@@ -93,8 +93,10 @@ export class Inboxes {
    * Records that the server may have a new event with this name, or with any name if none is given. Returns the
    * operations to wake.
    */
-  noteNews(name?: string): Scope[] {
-    const inboxes = [...this.#byName].filter(([own]) => own === (name ?? own)).map(([, inbox]) => inbox);
+  markStale(name?: string): Scope[] {
+    const inboxes = [...this.#byName]
+      .filter(([inboxName]) => inboxName === (name ?? inboxName))
+      .map(([, inbox]) => inbox);
     for (const inbox of inboxes) inbox.isCurrent = false;
     return inboxes.flatMap(({ receivers }) => receivers);
   }
@@ -103,11 +105,11 @@ export class Inboxes {
    * Ends an operation's wait, and requeues its event if the handler will not get it. Returns the operations to wake.
    */
   withdraw(scope: Scope, records: Records): Scope[] {
-    const inbox = this.of(scope.label);
-    const event = this.held.get(scope);
+    const inbox = this.forName(scope.label);
+    const event = this.undelivered.get(scope);
     inbox.leave(scope);
-    this.held.delete(scope);
-    if (event) this.#giveBack(scope.key, event, records);
+    this.undelivered.delete(scope);
+    if (event) this.#requeue(scope.key, event, records);
     return inbox.receivers;
   }
 
@@ -122,16 +124,19 @@ export class Inboxes {
       const inner = records.inside(loser.key);
       const lastBegan = inner.reduce((last, { began = 0 }) => Math.max(last, began), 0);
       const unused = inner.filter(({ event, order = 0 }) => event && order > lastBegan);
-      for (const record of unused) this.#giveBack(record.key, record.result as StoredEvent, records);
-      return [...unused.flatMap(({ name }) => this.of(name).receivers), ...this.withdrawInside(loser.key, records)];
+      for (const record of unused) this.#requeue(record.key, record.result as StoredEvent, records);
+      return [
+        ...unused.flatMap(({ name }) => this.forName(name).receivers),
+        ...this.withdrawInside(loser.key, records),
+      ];
     });
   }
 
-  #giveBack(key: string, event: StoredEvent, records: Records): void {
-    const inbox = this.of(event.name);
+  #requeue(key: string, event: StoredEvent, records: Records): void {
+    const inbox = this.forName(event.name);
     inbox.add(event);
     // The server lists all unconsumed events, so it may list this event again once the change is stored.
-    inbox.givenBack.add(event.number);
+    inbox.requeuedNumbers.add(event.number);
     if (records.get(key)?.event) {
       records.put(key, { status: "withdrawn", event: undefined, result: undefined, order: undefined });
     }

@@ -8,7 +8,7 @@ import type { Scope } from "./scope.js";
 const LINES_MAX = 1_000;
 const MESSAGE_CHARS_MAX = 4_000;
 /** The amount of log text that fits into a request beside its records. */
-const TAKEN_CHARS_MAX = 100_000;
+const REQUEST_CHARS_MAX = 100_000;
 
 export class Logs {
   readonly #unsent: LogLine[] = [];
@@ -26,13 +26,13 @@ export class Logs {
     if (scope.isReplaying) return;
 
     const message = text.slice(0, MESSAGE_CHARS_MAX).replace(/\p{Surrogate}/gu, "\uFFFD");
-    const place = digest([scope.key, scope.tries, scope.lastOrder, level, message]);
-    const occurrence = (this.#occurrences.get(place) ?? 0) + 1;
+    const lineHash = digest([scope.key, scope.tries, scope.lastOrder, level, message]);
+    const occurrence = (this.#occurrences.get(lineHash) ?? 0) + 1;
     if (this.#occurrences.size >= LINES_MAX) this.#occurrences.clear();
-    this.#occurrences.set(place, occurrence);
+    this.#occurrences.set(lineHash, occurrence);
 
     const writer = scope.parent && { key: scope.key, step: scope.label };
-    this.#unsent.push({ id: `${place}-${occurrence}`, ...writer, at_ms: now, level, message });
+    this.#unsent.push({ id: `${lineHash}-${occurrence}`, ...writer, at_ms: now, level, message });
     if (this.#unsent.length > LINES_MAX) this.#unsent.shift();
   }
 
@@ -42,7 +42,7 @@ export class Logs {
     let count = 0;
     for (const { message } of this.#unsent) {
       chars += String(message).length;
-      if (chars > TAKEN_CHARS_MAX) break;
+      if (chars > REQUEST_CHARS_MAX) break;
       count += 1;
     }
     return this.#unsent.splice(0, count);

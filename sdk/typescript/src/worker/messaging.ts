@@ -13,16 +13,16 @@ export function discover(attempt: Attempt, capability: string, filters: Discover
   return requestStep(attempt, step, () => find(attempt.api, capability, filters));
 }
 
-export async function send(attempt: Attempt, agent: AgentTarget, type: string, given: unknown): Promise<string> {
-  const payload = checkedJson("a message's payload", given);
+export async function send(attempt: Attempt, agent: AgentTarget, type: string, rawValue: unknown): Promise<string> {
+  const payload = checkedJson("a message's payload", rawValue);
   const step = { name: `send ${type} to ${agentName(agent)}`, about: payload, isEffect: true };
   return requestStep(attempt, step, async () =>
     sendMessage(attempt.api, agent, type, payload, await idempotencyKey(attempt)),
   );
 }
 
-export async function publish(attempt: Attempt, channel: string, given: unknown): Promise<void> {
-  const data = checkedJson("the data to publish", given) ?? null;
+export async function publish(attempt: Attempt, channel: string, rawValue: unknown): Promise<void> {
+  const data = checkedJson("the data to publish", rawValue) ?? null;
   const path = `/v1/channels/${encodeURIComponent(channel)}/publish`;
 
   async function post(): Promise<void> {

@@ -10,7 +10,7 @@ import type { Fields } from "../client/values.js";
 import type { Attempt } from "./attempt.js";
 import { digest } from "./digests.js";
 import { Interrupted } from "./errors.js";
-import type { Reports, Scope } from "./scope.js";
+import type { UsageReports, Scope } from "./scope.js";
 import { waitUntil } from "./waits.js";
 
 /** A task stays on its worker for a wait up to this long. A task that cannot be parked polls at this interval. */
@@ -25,20 +25,20 @@ const POLL_MS = 5_000;
 export type UsedAmounts = Readonly<Record<string, Amount | null | undefined>>;
 
 export async function use(attempt: Attempt, amounts: UsedAmounts): Promise<void> {
-  const report = reportOf(attempt, scopeOf(attempt), amounts, false);
-  if (report) attempt.isSpent = (await attempt.reportUsage(report)).is_spent;
+  const report = buildReport(attempt, scopeOf(attempt), amounts, false);
+  if (report) attempt.isBudgetSpent = (await attempt.reportUsage(report)).is_spent;
 }
 
 export async function acquire(attempt: Attempt, amounts: UsedAmounts): Promise<void> {
   const scope = attempt.scope();
-  const parkable = ifParkable(scope);
-  const report = reportOf(attempt, scope, amounts, true);
-  if (report) await waitForRoom(attempt, parkable, report);
+  const parkableScope = scopeIfParkable(scope);
+  const report = buildReport(attempt, scope, amounts, true);
+  if (report) await waitForCapacity(attempt, parkableScope, report);
 }
 
 /** Waits until the budgets allow new work. Call it before a step if `attempt.checksBudget` is true. */
 export function checkBudget(attempt: Attempt, scope: Scope): Promise<void> {
-  return waitForRoom(attempt, ifParkable(scope), { id: randomUUID() });
+  return waitForCapacity(attempt, scopeIfParkable(scope), { id: randomUUID() });
 }
 
 /** Returns the caller's scope, or `undefined` if its try has ended. The usage of such a try must still be reported. */
@@ -50,7 +50,7 @@ function scopeOf(attempt: Attempt): Scope | undefined {
   }
 }
 
-function reportsOf(scope: Scope): Reports {
+function reportsOf(scope: Scope): UsageReports {
   const { generation } = scope;
   if (scope.reports?.generation !== generation) scope.reports = { generation, hasAcquired: false, counts: new Map() };
   return scope.reports;
@@ -60,12 +60,12 @@ function reportsOf(scope: Scope): Reports {
  * Whether a replay would repeat reported usage. That applies to all usage in a step, and to the handler's usage since
  * its last operation.
  */
-function hasPaid(scope: Scope): boolean {
+function wouldRepeatUsage(scope: Scope): boolean {
   const { lastOrder } = reportsOf(scope);
   return lastOrder !== undefined && (scope.parent !== undefined || lastOrder === scope.lastOrder);
 }
 
-const ifParkable = (scope: Scope): Scope | undefined => (scope.path.some(hasPaid) ? undefined : scope);
+const scopeIfParkable = (scope: Scope): Scope | undefined => (scope.path.some(wouldRepeatUsage) ? undefined : scope);
 
 /** Whether an earlier attempt, or the task that this one retries, is known to have passed this point. */
 function isPassedThrough({ replay, lastInheritedOrder }: Attempt, scope: Scope): boolean {
@@ -77,14 +77,14 @@ function isPassedThrough({ replay, lastInheritedOrder }: Attempt, scope: Scope):
  * Builds a usage report. Returns `undefined` if a replay or a retry is only passing through code that was already
  * reported.
  */
-function reportOf(
+function buildReport(
   attempt: Attempt,
   scope: Scope | undefined,
-  given: UsedAmounts,
+  usedAmounts: UsedAmounts,
   isAcquiring: boolean,
 ): Fields | undefined {
-  const filled = Object.entries(given).filter(([, amount]) => amount !== undefined && amount !== null);
-  const amounts = Object.fromEntries(filled.map(([meter, amount]) => [meter, String(amount)]));
+  const definedAmounts = Object.entries(usedAmounts).filter(([, amount]) => amount !== undefined && amount !== null);
+  const amounts = Object.fromEntries(definedAmounts.map(([meter, amount]) => [meter, String(amount)]));
   if (!scope) return { id: randomUUID(), amounts };
 
   const { key, lastOrder, parent } = scope;
@@ -92,49 +92,49 @@ function reportOf(
   reports.hasAcquired ||= isAcquiring;
 
   // After an operation, a report may be about that one's result, which a replay gets without paying again.
-  const isReal = parent !== undefined && (reports.hasAcquired || lastOrder === 0);
-  if (!isReal && isPassedThrough(attempt, scope)) return undefined;
+  const isNewUsage = parent !== undefined && (reports.hasAcquired || lastOrder === 0);
+  if (!isNewUsage && isPassedThrough(attempt, scope)) return undefined;
   if (reports.lastOrder !== lastOrder) Object.assign(reports, { lastOrder, counts: new Map() });
 
   const tries = parent ? [scope.state.failures ?? 0, attempt.task.tries ?? 0] : [];
-  const place = digest([key, lastOrder, tries, amounts]);
-  const occurrence = (reports.counts.get(place) ?? 0) + 1;
-  reports.counts.set(place, occurrence);
-  const ticket = `${place}-${occurrence}`;
-  return { id: lastOrder > 0 && !isReal ? ticket : randomUUID(), ticket, amounts, step: parent && scope.label };
+  const reportHash = digest([key, lastOrder, tries, amounts]);
+  const occurrence = (reports.counts.get(reportHash) ?? 0) + 1;
+  reports.counts.set(reportHash, occurrence);
+  const ticket = `${reportHash}-${occurrence}`;
+  return { id: lastOrder > 0 && !isNewUsage ? ticket : randomUUID(), ticket, amounts, step: parent && scope.label };
 }
 
-async function waitForRoom(attempt: Attempt, parkable: Scope | undefined, report: Fields): Promise<void> {
-  let waitMs = await ask(attempt, report);
+async function waitForCapacity(attempt: Attempt, parkableScope: Scope | undefined, report: Fields): Promise<void> {
+  let waitMs = await tryAcquire(attempt, report);
   while (waitMs > 0) {
-    await pause(attempt, parkable, waitMs);
-    waitMs = await ask(attempt, report);
+    await pause(attempt, parkableScope, waitMs);
+    waitMs = await tryAcquire(attempt, report);
   }
 }
 
 /** Waits before the caller repeats a request that a budget has refused. */
 export function pauseForBudget(attempt: Attempt, ms: number): Promise<void> {
-  return pause(attempt, ifParkable(attempt.scope()), ms);
+  return pause(attempt, scopeIfParkable(attempt.scope()), ms);
 }
 
-async function pause(attempt: Attempt, parkable: Scope | undefined, ms: number): Promise<void> {
-  if (!parkable || parkable.open.size > 0 || parkable.wait || ms <= SHORT_WAIT_MS) {
+async function pause(attempt: Attempt, parkableScope: Scope | undefined, ms: number): Promise<void> {
+  if (!parkableScope || parkableScope.open.size > 0 || parkableScope.wait || ms <= SHORT_WAIT_MS) {
     await sleep(Math.min(ms, SHORT_WAIT_MS));
-  } else if (parkable.parent) {
-    await waitUntil(attempt, parkable, { until: attempt.replay.now() + ms, isBackoff: true }, POLL_MS);
+  } else if (parkableScope.parent) {
+    await waitUntil(attempt, parkableScope, { until: attempt.replay.now() + ms, isBackoff: true }, POLL_MS);
   } else {
     attempt.parkFor(ms);
   }
-  attempt.throwIfEnded(parkable);
+  attempt.throwIfEnded(parkableScope);
 }
 
 /** Tries to acquire the amounts in the report. Returns how long to wait before the next try, or 0 on success. */
-async function ask(attempt: Attempt, report: Fields): Promise<number> {
+async function tryAcquire(attempt: Attempt, report: Fields): Promise<number> {
   try {
-    const answer = await attempt.endingIfLost(attempt.reportUsage({ ...report, acquire: true }));
-    if (answer) {
-      attempt.isSpent = answer.is_spent;
-      return answer.wait_ms;
+    const response = await attempt.interruptIfClaimLost(attempt.reportUsage({ ...report, acquire: true }));
+    if (response) {
+      attempt.isBudgetSpent = response.is_spent;
+      return response.wait_ms;
     }
   } catch (error) {
     if (!(error instanceof MusterError) || error.code !== "budget_spent") throw error;

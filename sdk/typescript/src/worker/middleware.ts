@@ -63,7 +63,7 @@ export async function withMiddleware(
       if (scope.generation !== generation) throw new Interrupted();
       return await attempt.runIn(scope, work);
     } catch (error) {
-      const failure = attempt.failure ?? attempt.fault;
+      const failure = attempt.failure ?? attempt.fatalError;
       if (failure) throw failure;
 
       const isInterruption =

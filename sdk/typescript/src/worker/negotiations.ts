@@ -8,9 +8,9 @@ import { type Fields, isFields } from "../client/values.js";
 import type { Attempt } from "./attempt.js";
 import { buyerMove, currentPrice } from "./bargaining.js";
 import { checkedAmount } from "./encoding.js";
-import { Fatal, isMissing, NoDeal } from "./errors.js";
+import { Fatal, isNotFound, NoDeal } from "./errors.js";
 import { receiveDeal } from "./events.js";
-import { identityOf, makeMove, type Negotiation, readNegotiation, standingOf } from "./negotiator.js";
+import { signingIdentity, makeMove, type Negotiation, readNegotiation, negotiationState } from "./negotiator.js";
 import { offerStatement } from "./statements.js";
 import { idempotencyKey, requestStep } from "./steps.js";
 
@@ -27,12 +27,12 @@ export interface NegotiateOptions {
   capability?: string | undefined;
 }
 
-type Progress =
+type NegotiationProgress =
   { status: "open" | "withdrawn" | "expired" } | { status: "agreed"; deal: Deal } | { status: "failed"; why: string };
 
-async function open(attempt: Attempt, seller: string, offer: bigint, terms: Fields): Promise<string> {
+async function openNegotiation(attempt: Attempt, seller: string, offer: bigint, terms: Fields): Promise<string> {
   const { api, task } = attempt;
-  const { agent, key } = await identityOf(attempt);
+  const { agent, key } = await signingIdentity(attempt);
   const id = await idempotencyKey(attempt);
 
   try {
@@ -46,18 +46,18 @@ async function open(attempt: Attempt, seller: string, offer: bigint, terms: Fiel
     });
     return id;
   } catch (error) {
-    throw isMissing(error) ? new NoDeal(`no deal with ${seller}: the agent was not found`) : error;
+    throw isNotFound(error) ? new NoDeal(`no deal with ${seller}: the agent was not found`) : error;
   }
 }
 
-function progressOf(negotiation: Negotiation | undefined, limit: bigint): Progress {
+function progressOf(negotiation: Negotiation | undefined, limit: bigint): NegotiationProgress {
   if (!negotiation) return { status: "failed", why: "the negotiation no longer exists" };
   const { status, reason, ended_by, agreement_id, client_agent_id, provider_agent_id, terms } = negotiation;
   if (status === "open" || status === "expired") return { status };
   if (ended_by === client_agent_id && reason === TASK_ENDED) return { status: "withdrawn" };
   if (!agreement_id) return { status: "failed", why: `the negotiation was rejected${reason ? `: ${reason}` : ""}` };
 
-  const price = currentPrice(standingOf(negotiation));
+  const price = currentPrice(negotiationState(negotiation));
   const amount = toDecimal(price);
   if (price > limit) return { status: "failed", why: `the agreed price of ${amount} is above the limit that you set` };
 
@@ -70,13 +70,13 @@ function progressOf(negotiation: Negotiation | undefined, limit: bigint): Progre
  * Responds to the seller's latest offer. The move depends only on the server's state, so it is safe to repeat after a
  * crash or a spurious event.
  */
-async function answer(attempt: Attempt, id: string, limit: bigint): Promise<Progress> {
+async function respondToSeller(attempt: Attempt, id: string, limit: bigint): Promise<NegotiationProgress> {
   const negotiation = await readNegotiation(attempt.api, id);
   if (negotiation?.status !== "open" || negotiation.offers.at(-1)?.agent_id === negotiation.client_agent_id) {
     return progressOf(negotiation, limit);
   }
 
-  const move = buyerMove(standingOf(negotiation), limit);
+  const move = buyerMove(negotiationState(negotiation), limit);
   await makeMove(attempt, negotiation, move);
   return move.kind === "counter" ? { status: "open" } : progressOf(await readNegotiation(attempt.api, id), limit);
 }
@@ -97,15 +97,15 @@ export async function negotiate(attempt: Attempt, agent: AgentTarget, options: N
 
   for (;;) {
     const { id, opener } = await requestStep(attempt, { name: `negotiate with ${seller}`, about }, async () => ({
-      id: await open(attempt, seller, offer, terms),
+      id: await openNegotiation(attempt, seller, offer, terms),
       opener: attempt.task.id,
     }));
 
-    let progress: Progress;
+    let progress: NegotiationProgress;
     do {
       await receiveDeal(attempt, id);
       progress = await requestStep(attempt, { name: "answer the seller", id }, async () => {
-        const next = await answer(attempt, id, limit);
+        const next = await respondToSeller(attempt, id, limit);
         // This fails the step. If the handler does not catch it, a retry runs the step again and opens a new negotiation.
         if (next.status === "expired" && opener === attempt.task.id) {
           throw new NoDeal(`no deal with ${seller}: the negotiation expired`);

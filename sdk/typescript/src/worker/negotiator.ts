@@ -5,9 +5,9 @@ import { toDecimal, toMicros } from "../client/amounts.js";
 import { type Api, pathOf } from "../client/api.js";
 import type { Fields } from "../client/values.js";
 import type { Attempt } from "./attempt.js";
-import { currentPrice, type Move, type Standing } from "./bargaining.js";
-import { isMissing, isPermanent } from "./errors.js";
-import { type Identity, Signer } from "./signing.js";
+import { currentPrice, type Move, type NegotiationState } from "./bargaining.js";
+import { isNotFound, isPermanent } from "./errors.js";
+import { type SigningIdentity, Signer } from "./signing.js";
 import { acceptStatement, offerStatement } from "./statements.js";
 
 export interface Negotiation {
@@ -26,7 +26,7 @@ export interface Negotiation {
 }
 
 /** A hosted agent has no signer of its own, and takes its key from the environment. */
-export const identityOf = ({ transport, api }: Attempt): Promise<Identity> =>
+export const signingIdentity = ({ transport, api }: Attempt): Promise<SigningIdentity> =>
   (transport.signer ?? new Signer(api)).identity();
 
 /** Returns `undefined` if the negotiation was erased together with one of its agents. */
@@ -34,7 +34,7 @@ export async function readNegotiation(api: Api, id: string): Promise<Negotiation
   try {
     return await api.request<Negotiation>("GET", pathOf("negotiations", id));
   } catch (error) {
-    if (isMissing(error)) return undefined;
+    if (isNotFound(error)) return undefined;
     throw error;
   }
 }
@@ -46,7 +46,7 @@ export async function readIfAtRound(api: Api, id: string, round: number): Promis
 }
 
 /** Summarizes the offers. The library handles only negotiations that the buyer has opened, so there is always a bid. */
-export function standingOf({ offers, client_agent_id, max_amount }: Negotiation): Standing {
+export function negotiationState({ offers, client_agent_id, max_amount }: Negotiation): NegotiationState {
   const bids = offers.filter(({ agent_id }) => agent_id === client_agent_id);
   const asks = offers.filter(({ agent_id }) => agent_id !== client_agent_id);
   return {
@@ -59,7 +59,7 @@ export function standingOf({ offers, client_agent_id, max_amount }: Negotiation)
   };
 }
 
-function requestOf({ agent, key }: Identity, negotiation: Negotiation, move: Move): Fields {
+function moveRequest({ agent, key }: SigningIdentity, negotiation: Negotiation, move: Move): Fields {
   if (move.kind === "reject") return { reason: move.reason };
   const { id, round, offers } = negotiation;
   if (move.kind === "counter") {
@@ -68,9 +68,9 @@ function requestOf({ agent, key }: Identity, negotiation: Negotiation, move: Mov
     return { amount: toDecimal(move.amount), after_round: round, signature };
   }
 
-  const standing = standingOf(negotiation);
-  const price = currentPrice(standing);
-  const signature = key.sign(acceptStatement(negotiation, agent, { ...standing, price }));
+  const state = negotiationState(negotiation);
+  const price = currentPrice(state);
+  const signature = key.sign(acceptStatement(negotiation, agent, { ...state, price }));
   return { amount: toDecimal(price), key: `${id}:${round}`, signature };
 }
 
@@ -80,7 +80,7 @@ function requestOf({ agent, key }: Identity, negotiation: Negotiation, move: Mov
  */
 export async function makeMove(attempt: Attempt, negotiation: Negotiation, move: Move): Promise<void> {
   const { id, round } = negotiation;
-  const request = requestOf(await identityOf(attempt), negotiation, move);
+  const request = moveRequest(await signingIdentity(attempt), negotiation, move);
   attempt.throwIfEnded(attempt.scope());
   try {
     await attempt.api.request("POST", `${pathOf("negotiations", id)}/${move.kind}`, request);

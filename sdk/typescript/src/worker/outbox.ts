@@ -9,7 +9,7 @@ import type { LogLine, StepRecord } from "./records.js";
 const CHUNK_CHARS = 16 * 1024;
 const UNSENT_SIZE_MAX = 1024 * 1024;
 /** Commits are merged up to this size, which leaves space in the request for one result of the maximum size. */
-const JOINED_SIZE_MAX = 64 * 1024;
+const MERGED_SIZE_MAX = 64 * 1024;
 const TEXT_FIELDS = new Map<string, "text" | "arguments">([
   ["text", "text"],
   ["reasoning", "text"],
@@ -43,10 +43,10 @@ export function append(list: (Output | object)[], output: Output, charsMax = Inf
   const field = TEXT_FIELDS.get(output.type ?? "");
   if (field && last && output.type && last.type === output.type && !last.done) {
     const text = asText(last[field] ?? "") + asText(output[field] ?? "");
-    const isAlike =
+    const hasSameFields =
       (isPlainText(last) && isPlainText(output)) ||
       isDeepStrictEqual({ ...last, [field]: "" }, { ...output, [field]: "" });
-    if (isAlike && text.length <= charsMax) {
+    if (hasSameFields && text.length <= charsMax) {
       list[list.length - 1] = { ...last, [field]: text };
       return;
     }
@@ -100,10 +100,10 @@ export class Outbox {
    * branches share a request.
    */
   addCommit(isStep: boolean, records: StepRecord[], logs: LogLine[] = [], charged?: string): number {
-    const box = this.#lastCommit;
-    const joins = box?.commit?.isStep === isStep && box.commit.size < JOINED_SIZE_MAX;
-    const commit: Commit = (joins && box.commit) || { isStep, records: [], logs: [], size: 0, number: 0 };
-    if (joins) box.commit = undefined;
+    const previous = this.#lastCommit;
+    const canMerge = previous?.commit?.isStep === isStep && previous.commit.size < MERGED_SIZE_MAX;
+    const commit: Commit = (canMerge && previous.commit) || { isStep, records: [], logs: [], size: 0, number: 0 };
+    if (canMerge) previous.commit = undefined;
 
     for (const record of records) commit.records.push(record);
     commit.logs.push(...logs);

@@ -18,7 +18,7 @@ export type Child = Pick<TaskView, "id" | "capability" | "status" | "output" | "
 type Outcome = Part | Child;
 
 /** The fields of the agent's events that concern an attempt. */
-export interface News {
+export interface AgentEvent {
   task_id?: string;
   question?: string;
   name?: string;
@@ -28,12 +28,12 @@ export interface News {
   payload?: { task_id?: string } | null;
 }
 
-const CHILD_ENDS = new Set(["task.completed", "task.failed", "task.cancelled"]);
+const CHILD_END_EVENTS = new Set(["task.completed", "task.failed", "task.cancelled"]);
 
 /** Returns the id of the task whose attempt must receive this event. */
-export function addresseeOf(event: string, { task_id, task, payload }: News): string | undefined {
+export function recipientTaskId(event: string, { task_id, task, payload }: AgentEvent): string | undefined {
   if (event === "task.answered" || event === "task.event") return task_id;
-  if (CHILD_ENDS.has(event)) return task?.parent_task_id;
+  if (CHILD_END_EVENTS.has(event)) return task?.parent_task_id;
   return event === "new_message" ? payload?.task_id : undefined;
 }
 
@@ -41,13 +41,13 @@ export class Outcomes {
   /**
    * A counter that increases whenever a steering message (one that a user sends to a running task) may have arrived.
    */
-  messageNews = 0;
+  messageSignals = 0;
   /** How many listeners are fetching steering messages. Parking the task meanwhile could leave a message unread. */
   messageReaders = 0;
   readonly #attempt: Attempt;
   /** The outcomes that have arrived, keyed by `question:<id>` or `child:<id>`. */
-  readonly #known = new Map<string, Outcome>();
-  readonly #times = new Map<string, number>();
+  readonly #outcomes = new Map<string, Outcome>();
+  readonly #storedTimes = new Map<string, number>();
   readonly #listeners = new Map<string, () => void>();
 
   constructor(attempt: Attempt) {
@@ -55,47 +55,53 @@ export class Outcomes {
   }
 
   answer(id: string): Part | undefined {
-    return this.#known.get(`question:${id}`) as Part | undefined;
+    return this.#outcomes.get(`question:${id}`) as Part | undefined;
   }
 
   child(id: string): Child | undefined {
-    return this.#known.get(`child:${id}`) as Child | undefined;
+    return this.#outcomes.get(`child:${id}`) as Child | undefined;
   }
 
   /** Returns the time at which the server stored an outcome. Older servers do not report it. */
   timeOf(name: `question:${string}` | `child:${string}`): number | undefined {
-    return this.#times.get(name);
+    return this.#storedTimes.get(name);
   }
 
   /** Calls `listener` once the outcome is known, which may be at once. */
   listen(name: `question:${string}` | `child:${string}`, listener: () => void): void {
-    if (this.#known.has(name)) listener();
+    if (this.#outcomes.has(name)) listener();
     else this.#listeners.set(name, listener);
   }
 
-  onEvent(event: string, news: News): void {
-    if (addresseeOf(event, news) !== this.#attempt.task.id) return;
-    if (event === "new_message") this.noteMessages();
-    else if (event === "task.event") this.noteEvents(news.name);
-    else if (news.task) this.childEnded(news.task);
-    else if (news.answer) this.#announce(`question:${news.question}`, news.answer, news.answered_at);
-    else this.refreshSoon();
-  }
-
-  childEnded({ id, capability, status, output, output_omitted = false, error, completed_at }: Child): void {
-    if (this.#announce(`child:${id}`, { id, capability, status, output, output_omitted, error }, completed_at)) {
-      this.#attempt.children.noteEnd();
+  onEvent(event: string, agentEvent: AgentEvent): void {
+    if (recipientTaskId(event, agentEvent) !== this.#attempt.task.id) return;
+    if (event === "new_message") {
+      this.signalMessages();
+    } else if (event === "task.event") {
+      this.signalEvents(agentEvent.name);
+    } else if (agentEvent.task) {
+      this.childEnded(agentEvent.task);
+    } else if (agentEvent.answer) {
+      this.#addOutcome(`question:${agentEvent.question}`, agentEvent.answer, agentEvent.answered_at);
+    } else {
+      this.refreshSoon();
     }
   }
 
-  noteMessages(): void {
-    this.messageNews += 1;
+  childEnded({ id, capability, status, output, output_omitted = false, error, completed_at }: Child): void {
+    if (this.#addOutcome(`child:${id}`, { id, capability, status, output, output_omitted, error }, completed_at)) {
+      this.#attempt.children.onChildEnded();
+    }
+  }
+
+  signalMessages(): void {
+    this.messageSignals += 1;
     this.#attempt.changed.notify();
   }
 
   /** Wakes the receivers of this event name, or of all names, because an external event may have arrived. */
-  noteEvents(name?: string): void {
-    this.#attempt.wakeAll(this.#attempt.inboxes.noteNews(name));
+  signalEvents(name?: string): void {
+    this.#attempt.wakeAll(this.#attempt.inboxes.markStale(name));
   }
 
   /** Fetches the outcomes of all waiting operations, in case a notification was lost. */
@@ -120,7 +126,7 @@ export class Outcomes {
     for (;;) {
       for (const { outcome, answered_at, ...record } of page.records) {
         records.push(record);
-        if (outcome && record.question) this.#announce(`question:${record.question}`, outcome, answered_at);
+        if (outcome && record.question) this.#addOutcome(`question:${record.question}`, outcome, answered_at);
         else if (outcome) this.childEnded(outcome as Child);
       }
       if (page.next === null) return records;
@@ -129,10 +135,10 @@ export class Outcomes {
   }
 
   /** Stores an outcome and notifies its listener. Returns false if the outcome was already known. */
-  #announce(name: string, outcome: Outcome, at: string | null | undefined): boolean {
-    if (this.#known.has(name)) return false;
-    this.#known.set(name, outcome);
-    if (at) this.#times.set(name, Date.parse(at));
+  #addOutcome(name: string, outcome: Outcome, at: string | null | undefined): boolean {
+    if (this.#outcomes.has(name)) return false;
+    this.#outcomes.set(name, outcome);
+    if (at) this.#storedTimes.set(name, Date.parse(at));
     this.#listeners.get(name)?.();
     this.#listeners.delete(name);
     return true;

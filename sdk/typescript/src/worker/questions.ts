@@ -15,22 +15,23 @@ import type { Scope } from "./scope.js";
 const QUESTION_ID_CHARS = 120;
 
 /** Sends a question to the server. */
-export type Send = (question: Fields) => Promise<void>;
+export type SendQuestion = (question: Fields) => Promise<void>;
 
 /**
  * Asks a question and returns the answer's value. A framework integration passes its own `send`, and gets the complete
  * answer part, including its `reason` or `error`.
  */
-export function ask(attempt: Attempt, { id, timeoutMs, ...question }: Fields, send?: Send): Promise<unknown> {
-  const sendAlone: Send = (one) => attempt.send("renew", { questions: [one], expires_ms: timeoutMs });
-  const asked = digest(question);
-  const name = asText(id || asked);
+export function ask(attempt: Attempt, { id, timeoutMs, ...question }: Fields, send?: SendQuestion): Promise<unknown> {
+  const sendAlone: SendQuestion = (singleQuestion) =>
+    attempt.send("renew", { questions: [singleQuestion], expires_ms: timeoutMs });
+  const questionDigest = digest(question);
+  const name = asText(id || questionDigest);
   const kind = question.kind === "approval" ? "approval" : "question";
 
   return attempt.operation(
-    { kind, name: `question:${name}`, label: asText(id || kind), digest: asked },
+    { kind, name: `question:${name}`, label: asText(id || kind), digest: questionDigest },
     async (scope, record) => {
-      if (record && record.digest !== asked) {
+      if (record && record.digest !== questionDigest) {
         throw new ReplayDiverged(
           `the question '${name}' differs from the question that an earlier attempt asked with the same id. A ` +
             "replay must ask the same question. If the question contains a changing value, such as a model's " +
@@ -44,7 +45,7 @@ export function ask(attempt: Attempt, { id, timeoutMs, ...question }: Fields, se
       }
 
       if (isFinished(record)) await attempt.replayOutput(scope, record);
-      else await run(attempt, scope, record, name, question, send ?? sendAlone);
+      else await runQuestion(attempt, scope, record, name, question, send ?? sendAlone);
       const answer = decodeResult(attempt.replay.records.get(scope.key) ?? {}) as Part;
       if (send) return answer;
       if ("error" in answer) {
@@ -55,13 +56,13 @@ export function ask(attempt: Attempt, { id, timeoutMs, ...question }: Fields, se
   );
 }
 
-async function run(
+async function runQuestion(
   attempt: Attempt,
   scope: Scope,
   record: StepRecord | undefined,
   name: string,
   question: Fields,
-  send: Send,
+  send: SendQuestion,
 ): Promise<void> {
   const writesCall = question.kind === "approval" && !question.call;
   const call = `approval_${digest([attempt.task.id, scope.key])}${scope.tries > 1 ? `-${scope.tries}` : ""}`;
@@ -74,7 +75,7 @@ async function run(
     scope.final = parts;
   } else {
     id = unusedId(attempt, name.slice(0, QUESTION_ID_CHARS));
-    await attempt.begin(scope, { question: id }, parts[0]);
+    await attempt.commitWaiting(scope, { question: id }, parts[0]);
   }
 
   const answer = await awaitAnswer(attempt, scope, id, { ...question, ...(writesCall && { call }) }, send);
@@ -96,7 +97,13 @@ function unusedId({ questionIds, lastSuffixes }: Attempt, name: string): string 
 const isAlreadyAnswered = (error: unknown): boolean =>
   error instanceof MusterError && error.details.field === "questions[0].id";
 
-async function awaitAnswer(attempt: Attempt, scope: Scope, id: string, question: Fields, send: Send): Promise<Part> {
+async function awaitAnswer(
+  attempt: Attempt,
+  scope: Scope,
+  id: string,
+  question: Fields,
+  send: SendQuestion,
+): Promise<Part> {
   const { outcomes, task } = attempt;
   const expiry = (task as { expired_questions?: Fields }).expired_questions?.[id];
   if (typeof expiry === "string") {

@@ -3,7 +3,7 @@
 
 import { asText } from "../client/values.js";
 import type { Attempt } from "./attempt.js";
-import { describe, Fatal, Interrupted, ReplayDiverged } from "./errors.js";
+import { errorToJson, Fatal, Interrupted, ReplayDiverged } from "./errors.js";
 import { awaitHandover, mustHandOver } from "./handover.js";
 import { PARTIAL } from "./namesakes.js";
 import { isFinished } from "./records.js";
@@ -12,12 +12,12 @@ import { runOnce } from "./steps.js";
 
 type Branches = Record<string, () => unknown>;
 
-function firstOf(attempt: Attempt, race: Scope, branches: Branches): Promise<[string, unknown]> {
+function runBranches(attempt: Attempt, race: Scope, branches: Branches): Promise<[string, unknown]> {
   const { replay } = attempt;
   const all = Object.entries(branches);
-  const recorded = all.filter(([name]) => isFinished(replay.records.get(`${race.key}/branch:${name}#1`)));
+  const finishedBranches = all.filter(([name]) => isFinished(replay.records.get(`${race.key}/branch:${name}#1`)));
   const { status, result } = replay.records.get(race.key) ?? {};
-  if (status === "completed" && recorded.length === 0) {
+  if (status === "completed" && finishedBranches.length === 0) {
     throw new ReplayDiverged(
       `the race '${race.label}' no longer has the branch '${asText(result)}', which finished first in an earlier ` +
         "attempt. The replay needs that branch, so add it back to task.race()",
@@ -25,17 +25,17 @@ function firstOf(attempt: Attempt, race: Scope, branches: Branches): Promise<[st
   }
 
   const onSettled = (winner: Scope): void =>
-    attempt.aborted([...race.open].filter((branch) => branch !== winner).flatMap((loser) => replay.abort(loser)));
+    attempt.signalAborted([...race.open].filter((branch) => branch !== winner).flatMap((loser) => replay.abort(loser)));
 
   return new Promise((resolve, reject) => {
-    for (const [name, work] of recorded.length > 0 ? recorded.slice(0, 1) : all) {
-      const won = attempt.runIn(race, () =>
+    for (const [name, work] of finishedBranches.length > 0 ? finishedBranches.slice(0, 1) : all) {
+      const branchResult = attempt.runIn(race, () =>
         runOnce(attempt, { kind: "branch", name: `branch:${name}`, label: name }, work, { onSettled }),
       );
-      const lost = (error: Error): void => {
+      const onBranchError = (error: Error): void => {
         if (!(error instanceof Interrupted) || attempt.hasEnded || race.isAborted) reject(error);
       };
-      won.then((value) => resolve([name, value]), lost);
+      branchResult.then((value) => resolve([name, value]), onBranchError);
     }
   });
 }
@@ -54,7 +54,7 @@ export function race(attempt: Attempt, branches: Branches, id: string | undefine
     const isNew = !isFinished(record);
     if (!record && mustHandOver(attempt, scope)) await awaitHandover(attempt, scope);
 
-    async function withdraw(): Promise<void> {
+    async function withdrawLosers(): Promise<void> {
       attempt.throwIfEnded(scope);
       if (!isNew) return;
       attempt.wakeAll(attempt.inboxes.withdrawInside(scope.key, replay.records));
@@ -63,13 +63,13 @@ export function race(attempt: Attempt, branches: Branches, id: string | undefine
     }
 
     try {
-      const [name, value] = await firstOf(attempt, scope, branches);
-      await withdraw();
+      const [name, value] = await runBranches(attempt, scope, branches);
+      await withdrawLosers();
       if (isNew) await attempt.finish(scope, { status: "completed", result: name });
       return { name, value };
     } catch (error) {
-      await withdraw();
-      replay.noteFailure(scope, error, isNew ? { error: describe(error) } : undefined);
+      await withdrawLosers();
+      replay.recordFailure(scope, error, isNew ? { error: errorToJson(error) } : undefined);
       throw error;
     }
   });

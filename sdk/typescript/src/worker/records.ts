@@ -10,16 +10,16 @@ import type { Output } from "./outbox.js";
 /** The key of the handler's own scope. */
 export const ROOT = "";
 /** The key prefix of the record that names a child of `task.start`. No operation of the handler has such a key. */
-export const STARTED = "/started:";
+export const STARTED_CHILD_PREFIX = "/started:";
 /** Every record that is sent names this language, because a retry may keep any subset of the records. */
 export const LANGUAGE = "TypeScript";
 
-export type Kind =
+export type RecordKind =
   "step" | "question" | "approval" | "call" | "sleep" | "message" | "event" | "race" | "branch" | "handler";
-export type Status = "pending" | "running" | "waiting" | "completed" | "caught" | "failed" | "withdrawn";
+export type RecordStatus = "pending" | "running" | "waiting" | "completed" | "caught" | "failed" | "withdrawn";
 
 /** The part of a record that only the library reads. The server stores it without interpreting it. */
-export interface State {
+export interface RecordState {
   /** The language of the library that wrote the record. */
   language?: string;
   /** How `result` is encoded. */
@@ -64,9 +64,9 @@ export interface StepRecord {
   number: number;
   revision: number;
   key: string;
-  kind: Kind;
+  kind: RecordKind;
   name: string;
-  status: Status;
+  status: RecordStatus;
   parent?: number | undefined;
   digest?: string | undefined;
   tries?: number;
@@ -86,12 +86,12 @@ export interface StepRecord {
    * wins.
    */
   marks?: { at: number; scopes: Record<string, string | null> } | undefined;
-  state?: State;
+  state?: RecordState;
   output?: Output[] | undefined;
   result?: unknown;
 }
 
-export type Changes = Partial<Omit<StepRecord, "number" | "revision" | "key" | "parent">>;
+export type RecordChanges = Partial<Omit<StepRecord, "number" | "revision" | "key" | "parent">>;
 
 /** Whether a replay uses the record's outcome instead of running the operation again. */
 export const isFinished = (record: StepRecord | undefined): record is StepRecord & { status: "completed" | "caught" } =>
@@ -100,7 +100,7 @@ export const isFinished = (record: StepRecord | undefined): record is StepRecord
 export const isOpen = ({ status }: StepRecord): boolean => status === "running" || status === "waiting";
 
 /** Returns a key without its trailing number. Operations of the same name in a scope share this prefix. */
-export const stemOf = (key: string): string => key.slice(0, key.lastIndexOf("#"));
+export const keyPrefixOf = (key: string): string => key.slice(0, key.lastIndexOf("#"));
 
 function addTo(index: Map<string, string[]>, name: string, key: string): void {
   const keys = index.get(name);
@@ -114,7 +114,7 @@ export class Records {
   lastOrder = 0;
   readonly #byKey = new Map<string, StepRecord>();
   readonly #byParent = new Map<string, string[]>();
-  readonly #byStem = new Map<string, string[]>();
+  readonly #byKeyPrefix = new Map<string, string[]>();
   readonly #pending = new Map<string, StepRecord>();
   /** The keys of an older library's records. They never get a language, so that every replay recognises them. */
   readonly olderKeys: Set<string>;
@@ -158,11 +158,11 @@ export class Records {
 
   /** The records directly inside a scope. */
   inside(key: string): StepRecord[] {
-    return this.#records(this.#byParent.get(key));
+    return this.#lookUp(this.#byParent.get(key));
   }
 
-  withStem(stem: string): StepRecord[] {
-    return this.#records(this.#byStem.get(stem));
+  withKeyPrefix(keyPrefix: string): StepRecord[] {
+    return this.#lookUp(this.#byKeyPrefix.get(keyPrefix));
   }
 
   /** Returns the current marks of these scopes, in the format of a record's `marks` field. */
@@ -172,7 +172,7 @@ export class Records {
   }
 
   /** Updates a record, or adds it inside an existing parent record. The change is sent with the next commit. */
-  put(key: string, changes: Changes, parentKey = ROOT): StepRecord {
+  put(key: string, changes: RecordChanges, parentKey = ROOT): StepRecord {
     const earlier = this.#byKey.get(key);
     const number = key === ROOT ? 0 : this.#lastNumber + 1;
     const parent = parentKey === ROOT ? undefined : this.#byKey.get(parentKey)?.number;
@@ -197,14 +197,14 @@ export class Records {
     const { key, number, order = 0 } = record;
     if (key !== ROOT && !this.#byKey.has(key)) {
       addTo(this.#byParent, parentKey, key);
-      addTo(this.#byStem, stemOf(key), key);
+      addTo(this.#byKeyPrefix, keyPrefixOf(key), key);
     }
     this.#byKey.set(key, record);
     this.#lastNumber = Math.max(this.#lastNumber, number);
     this.lastOrder = Math.max(this.lastOrder, order);
   }
 
-  #records(keys: string[] = []): StepRecord[] {
+  #lookUp(keys: string[] = []): StepRecord[] {
     return keys.flatMap((key) => this.#byKey.get(key) ?? []);
   }
 }

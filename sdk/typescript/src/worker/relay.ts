@@ -22,14 +22,14 @@ const SILENCE_MS = 5_000;
 export class Relay {
   readonly #attempt: Attempt;
   readonly #scope: Scope;
-  readonly #child: string;
+  readonly #childId: string;
   readonly #stream: ChildStream;
   readonly #closing = new AbortController();
-  readonly #silence: NodeJS.Timeout;
+  readonly #silenceTimer: NodeJS.Timeout;
   #isReading = false;
   #isChildRunning = true;
-  #heardAt = 0;
-  #askedAt = -Infinity;
+  #lastChunkAt = 0;
+  #lastCheckAt = -Infinity;
   /** The seq of the child's last `step` part that has been handled. */
   #stepSeq: number;
 
@@ -37,10 +37,10 @@ export class Relay {
     const { relayed = 0, restart = 0 } = scope.state;
     this.#attempt = attempt;
     this.#scope = scope;
-    this.#child = child;
+    this.#childId = child;
     this.#stream = new ChildStream(child, Math.max(relayed, restart));
     this.#stepSeq = relayed;
-    this.#silence = setInterval(() => this.#inBackground(this.#onSilence()), FIRST_SILENCE_MS);
+    this.#silenceTimer = setInterval(() => this.#inBackground(this.#onSilence()), FIRST_SILENCE_MS);
   }
 
   /**
@@ -48,11 +48,11 @@ export class Relay {
    */
   async follow(): Promise<void> {
     const attempt = this.#attempt;
-    const hasEnded = (): unknown => attempt.outcomes.child(this.#child);
+    const hasEnded = (): unknown => attempt.outcomes.child(this.#childId);
     const keepsSlot = (): boolean => this.#isChildRunning && this.#maySend && !this.#stream.hasEnded;
     if (this.#maySend) this.#startReading();
     while (!hasEnded()) {
-      await attempt.wait(this.#scope, { children: [this.#child], keepsSlot }, () => hasEnded() || this.#hasWork);
+      await attempt.wait(this.#scope, { children: [this.#childId], keepsSlot }, () => hasEnded() || this.#hasWork);
       if (this.#hasWork) await this.#forward();
     }
   }
@@ -61,12 +61,12 @@ export class Relay {
   async drain(): Promise<void> {
     this.#startReading();
     await this.#attempt.until(this.#scope, () => this.#stream.hasEnded);
-    if (this.#stream.restartSeq !== undefined) this.#takeBack(this.#stream.restartSeq);
+    if (this.#stream.restartSeq !== undefined) this.#retract(this.#stream.restartSeq);
     this.#write();
   }
 
   close(): void {
-    clearInterval(this.#silence);
+    clearInterval(this.#silenceTimer);
     this.#closing.abort();
   }
 
@@ -81,7 +81,7 @@ export class Relay {
 
   async #forward(): Promise<void> {
     const { restartSeq, stepSeq } = this.#stream;
-    if (restartSeq !== undefined) return this.#takeBack(restartSeq);
+    if (restartSeq !== undefined) return this.#retract(restartSeq);
     if (stepSeq <= this.#stepSeq) return this.#write();
 
     this.#stepSeq = stepSeq;
@@ -90,7 +90,7 @@ export class Relay {
 
     this.#scope.state.relayed = stepSeq;
     this.#scope.state.relayed_text = this.#stream.takenText;
-    await this.#attempt.begin(this.#scope, {});
+    await this.#attempt.commitWaiting(this.#scope, {});
   }
 
   #write(lastSeq?: number): void {
@@ -107,7 +107,7 @@ export class Relay {
    * Retracts copied output by parking the task, because only a new attempt can retract output. It does not wait for
    * other branches, because their commits would make that output final.
    */
-  #takeBack(restartSeq: number): void {
+  #retract(restartSeq: number): void {
     const attempt = this.#attempt;
     const scope = this.#scope;
     attempt.throwIfEnded(scope);
@@ -125,18 +125,18 @@ export class Relay {
 
   async #read(): Promise<void> {
     const { api, outcomes, changed } = this.#attempt;
-    const path = `${pathOf("tasks", this.#child)}/stream?parts=true`;
+    const path = `${pathOf("tasks", this.#childId)}/stream?parts=true`;
     for await (const data of api.events<StreamEvent>(path, "0", this.#closing.signal)) {
       if (data.event === "stream.joined" && data.truncated) {
-        this.#stream.finishFrom(await api.turn(this.#child), this.#scope.state);
+        this.#stream.finishFrom(await api.turn(this.#childId), this.#scope.state);
       } else {
         this.#stream.add(data);
       }
 
       if (data.event === "stream.chunk") {
-        this.#heardAt = performance.now();
-        this.#silence.refresh();
-        this.#noteRunning(true);
+        this.#lastChunkAt = performance.now();
+        this.#silenceTimer.refresh();
+        this.#setChildRunning(true);
       }
 
       this.#attempt.wake(this.#scope);
@@ -144,7 +144,7 @@ export class Relay {
     }
 
     // The server notifies only the agent that created the child, so the outcome may have to be fetched.
-    if (!outcomes.child(this.#child)) outcomes.refreshSoon();
+    if (!outcomes.child(this.#childId)) outcomes.refreshSoon();
     changed.notify();
   }
 
@@ -157,11 +157,11 @@ export class Relay {
     attempt.wake(this.#scope);
 
     const now = performance.now();
-    if (this.#askedAt > this.#heardAt && now < this.#askedAt + SILENCE_MS) return;
-    this.#askedAt = now;
-    const { status, waiting_for = [] } = await attempt.api.request<TaskView>("GET", pathOf("tasks", this.#child));
-    if (this.#heardAt > now || this.#closing.signal.aborted) return;
-    this.#noteRunning((status !== "pending" && waiting_for.length === 0) || !this.#stream.isCurrent);
+    if (this.#lastCheckAt > this.#lastChunkAt && now < this.#lastCheckAt + SILENCE_MS) return;
+    this.#lastCheckAt = now;
+    const { status, waiting_for = [] } = await attempt.api.request<TaskView>("GET", pathOf("tasks", this.#childId));
+    if (this.#lastChunkAt > now || this.#closing.signal.aborted) return;
+    this.#setChildRunning((status !== "pending" && waiting_for.length === 0) || !this.#stream.isCurrent);
 
     // Another branch may be unable to commit before this call does, and would then occupy the slot that the child
     // needs.
@@ -169,7 +169,7 @@ export class Relay {
     if (isStuck && !attempt.hasEnded) attempt.parkFor(SILENCE_MS);
   }
 
-  #noteRunning(isRunning: boolean): void {
+  #setChildRunning(isRunning: boolean): void {
     if (this.#isChildRunning === isRunning) return;
     this.#isChildRunning = isRunning;
     this.#attempt.changed.notify();

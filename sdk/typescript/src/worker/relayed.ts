@@ -5,7 +5,7 @@ import type { StreamEvent } from "../client/task-handle.js";
 import { isFields, type Part, textOf, type Turn } from "../client/values.js";
 import { digest, TextDigest } from "./digests.js";
 import { Fatal } from "./errors.js";
-import type { State } from "./records.js";
+import type { RecordState } from "./records.js";
 
 const RELAYED_TYPES = new Set(["text", "reasoning", "tool_call", "tool_result", "file", "data", "task"]);
 
@@ -28,7 +28,7 @@ export class ChildStream {
    * anything.
    */
   restartSeq: number | undefined;
-  readonly #child: string;
+  readonly #childId: string;
   #parts: { seq: number; part: Part }[] = [];
   #hasJoined = false;
   #readSeq = 0;
@@ -41,7 +41,7 @@ export class ChildStream {
    * parts.
    */
   constructor(child: string, storedSeq: number) {
-    this.#child = child;
+    this.#childId = child;
     this.#storedSeq = storedSeq;
   }
 
@@ -56,7 +56,7 @@ export class ChildStream {
   add(data: StreamEvent): void {
     switch (data.event) {
       case "stream.joined":
-        if (data.truncated) throw this.#incomplete("has expired");
+        if (data.truncated) throw this.#incompleteError("has expired");
         this.#hasJoined = true;
         this.#storedSeq = Math.max(this.#storedSeq, data.seq);
         break;
@@ -70,7 +70,7 @@ export class ChildStream {
       case "stream.error":
       case "stream.done":
         if ("error" in data && isFields(data.error) && data.error.type === "chunks_lost") {
-          throw this.#incomplete("has lost chunks");
+          throw this.#incompleteError("has lost chunks");
         }
         this.hasEnded = true;
     }
@@ -92,24 +92,24 @@ export class ChildStream {
   }
 
   /** Replaces an expired stream by the child's history, if that continues the text which is already final. */
-  finishFrom({ status, parts }: Turn, { relayed = 0, relayed_text = [0, digest("")] }: State): void {
+  finishFrom({ status, parts }: Turn, { relayed = 0, relayed_text = [0, digest("")] }: RecordState): void {
     const text = textOf(parts);
-    let [left] = relayed_text;
+    let [finalCharsLeft] = relayed_text;
 
     // If the server has not kept the parts, the history has only the output, with the seq 0.
-    const hasAnswer = status === "completed" && (text || parts.some(({ seq }) => seq));
-    if (!hasAnswer || this.#takenSeq > 0 || digest(text.slice(0, left)) !== relayed_text[1]) {
-      throw this.#incomplete("has expired");
+    const hasOutput = status === "completed" && (text || parts.some(({ seq }) => seq));
+    if (!hasOutput || this.#takenSeq > 0 || digest(text.slice(0, finalCharsLeft)) !== relayed_text[1]) {
+      throw this.#incompleteError("has expired");
     }
 
     const final: Part[] = [];
     const rest: Part[] = [];
     for (const { seq = 0, ...part } of parts) {
-      const own = textOf([part]);
-      if (own) {
-        final.push({ type: "text", text: own.slice(0, left) });
-        rest.push({ type: "text", text: own.slice(left) });
-        left = Math.max(0, left - own.length);
+      const partText = textOf([part]);
+      if (partText) {
+        final.push({ type: "text", text: partText.slice(0, finalCharsLeft) });
+        rest.push({ type: "text", text: partText.slice(finalCharsLeft) });
+        finalCharsLeft = Math.max(0, finalCharsLeft - partText.length);
         continue;
       }
 
@@ -120,25 +120,27 @@ export class ChildStream {
       if (!isFinal || part.type === "task") rest.push(part);
     }
 
-    this.#parts = [final, rest].flatMap((group, place) =>
-      group.flatMap((part) => relayedPart(this.#child, part) ?? []).map((part) => ({ seq: relayed + place, part })),
+    this.#parts = [final, rest].flatMap((group, seqOffset) =>
+      group
+        .flatMap((part) => relayedPart(this.#childId, part) ?? [])
+        .map((part) => ({ seq: relayed + seqOffset, part })),
     );
     this.stepSeq = 0;
     this.hasEnded = true;
   }
 
-  #addChunk(seq: number, given: Part, text: string): void {
-    if (seq !== this.#readSeq + 1) throw this.#incomplete(`lacks chunk ${this.#readSeq + 1}`);
+  #addChunk(seq: number, chunkPart: Part, text: string): void {
+    if (seq !== this.#readSeq + 1) throw this.#incompleteError(`lacks chunk ${this.#readSeq + 1}`);
     this.#readSeq = seq;
-    if (given.type === "step") this.stepSeq = seq;
-    const part = relayedPart(this.#child, given.type === "text" ? { ...given, text } : given);
+    if (chunkPart.type === "step") this.stepSeq = seq;
+    const part = relayedPart(this.#childId, chunkPart.type === "text" ? { ...chunkPart, text } : chunkPart);
     if (part) this.#parts.push({ seq, part });
   }
 
-  #incomplete(why: string): Fatal {
+  #incompleteError(reason: string): Fatal {
     return new Fatal(
-      `the output of the child task ${this.#child} cannot be relayed to this task's stream, because the ` +
-        `child's stream ${why}. To continue without that output, remove the \`stream\` option from ` +
+      `the output of the child task ${this.#childId} cannot be relayed to this task's stream, because the ` +
+        `child's stream ${reason}. To continue without that output, remove the \`stream\` option from ` +
         "task.call() and retry this task. To run the child again, retry with `from` set to the call's step number",
     );
   }

@@ -16,20 +16,28 @@
 // `order`, so that they end in the same order in every attempt.
 
 import { type Checkpoint, importEntries } from "./checkpoint.js";
-import { type Contender, join } from "./contenders.js";
+import { type RaceParticipant, joinRace } from "./contenders.js";
 import { Fatal, ReplayDiverged } from "./errors.js";
 import { Failures } from "./failures.js";
 import { Logs } from "./logs.js";
-import { Namesakes } from "./namesakes.js";
+import { RecordMatcher } from "./namesakes.js";
 import { append, Outbox, type Output } from "./outbox.js";
-import { type Changes, isFinished, isOpen, Records, ROOT, STARTED, type StepRecord } from "./records.js";
+import {
+  type RecordChanges,
+  isFinished,
+  isOpen,
+  Records,
+  ROOT,
+  STARTED_CHILD_PREFIX,
+  type StepRecord,
+} from "./records.js";
 import { type Operation, Scope, type Wait } from "./scope.js";
 
 /** A record omits the step's output if the output would make it too large for a request. */
 const RECORD_CHARS_MAX = 2.5 * 1024 * 1024;
 const OUTPUT_CHARS_ALWAYS_KEPT = 128 * 1024;
 
-export interface Saved {
+export interface SavedProgress {
   records?: StepRecord[];
   checkpoint?: Checkpoint | null | undefined;
 }
@@ -46,10 +54,10 @@ export class Replay {
   /** The scope of each `task.messages` loop that is waiting for a message. */
   readonly listening: Scope[] = [];
   /** The open operations in races. */
-  readonly contending = new Map<Contender, Scope>();
+  readonly raceScopes = new Map<RaceParticipant, Scope>();
   /** The open operations that are about to end, sorted by their `order`. */
-  readonly #ending: Scope[] = [];
-  readonly #reached = new Set<string>();
+  readonly #endingScopes: Scope[] = [];
+  readonly #reachedKeys = new Set<string>();
   /** The records that were converted from an older library's checkpoint. They are sent before the first new record. */
   readonly #imported: StepRecord[];
   /** The scope whose output follows the stream's last `step` part. */
@@ -60,7 +68,7 @@ export class Replay {
   readonly #unfinishedRecords = new Set<string>();
 
   constructor(
-    { records = [], checkpoint }: Saved,
+    { records = [], checkpoint }: SavedProgress,
     readonly attempt: number,
     readonly now: () => number,
   ) {
@@ -73,36 +81,39 @@ export class Replay {
   // Operations
 
   /** Opens a scope for a new operation. A step without an id gets its key later, from `matchRecord`. */
-  enter(parent: Scope, operation: Operation, isAnchored = true): Scope {
+  enter(parent: Scope, operation: Operation, isStartDeterministic = true): Scope {
     const scope = new Scope(parent, operation);
-    const namesakes = this.#namesakes(parent, operation);
-    scope.among = { namesakes, place: namesakes.begin(isAnchored, operation.recognition && operation.digest) };
+    const matcher = this.#matcherFor(parent, operation);
+    scope.matchGroup = {
+      matcher,
+      position: matcher.begin(isStartDeterministic, operation.recognition && operation.digest),
+    };
     scope.startedMs = this.now();
     scope.began = this.records.lastOrder;
     this.working.delete(parent);
     parent.open.add(scope);
     this.working.add(scope);
-    if (operation.recognition !== "step") this.recognise(scope, false);
+    if (operation.recognition !== "step") this.matchRecord(scope, false);
     return scope;
   }
 
   /** Gives a scope its record key. Returns false if the key depends on whether more steps of the same name start. */
-  recognise(scope: Scope, hasWaited: boolean): boolean {
-    const { among, operation, parent } = scope;
-    if (!among || !parent || scope.key) return true;
+  matchRecord(scope: Scope, hasWaited: boolean): boolean {
+    const { matchGroup, operation, parent } = scope;
+    if (!matchGroup || !parent || scope.key) return true;
 
-    const { namesakes, place } = among;
+    const { matcher, position } = matchGroup;
     const { digest = "", recognition, isInterchangeable, variant } = operation;
     if (operation.isEffect) {
-      scope.key = namesakes.keyOfEffect(place, digest, scope.label, hasWaited) ?? "";
+      scope.key = matcher.keyOfEffect(position, digest, scope.label, hasWaited) ?? "";
     } else if (recognition === "step") {
-      scope.key = namesakes.keyOfStep(place, digest, scope.label, hasWaited, isInterchangeable) ?? "";
+      scope.key = matcher.keyOfStep(position, digest, scope.label, hasWaited, isInterchangeable) ?? "";
     } else if (recognition === "sleep") {
-      scope.key = namesakes.keyByDigestOrPlace(place, digest);
+      scope.key = matcher.keyByDigestOrPosition(position, digest);
     } else if (variant !== undefined) {
-      scope.key = namesakes.keyByVariant(place, variant);
+      scope.key = matcher.keyByVariant(position, variant);
     } else {
-      scope.key = namesakes.keyByPlace(place);
+      scope.key = matcher.keyByPosition(position);
     }
 
     if (!scope.key) return false;
@@ -110,31 +121,31 @@ export class Replay {
     const { marks } = this.records;
     parent.isReplaying &&= marks.get(parent.key) !== scope.key;
     scope.isReplaying = marks.has(scope.key);
-    this.failures.noteBeginning(scope);
+    this.failures.recordStart(scope);
 
     const record = this.reach(scope.key);
     if (record) this.#restore(scope, record);
     if (!parent.open.has(scope)) return true;
 
-    scope.contender = join(parent.contender, operation.kind ?? "call", scope.key, this.records, this.now());
-    if (scope.contender) this.contending.set(scope.contender, scope);
+    scope.participant = joinRace(parent.participant, operation.kind ?? "call", scope.key, this.records, this.now());
+    if (scope.participant) this.raceScopes.set(scope.participant, scope);
     return true;
   }
 
   /** Returns a key for something that is not a single operation, such as a loop over messages. */
   nextKey(parent: Scope, name: string): string {
-    const namesakes = this.#namesakes(parent, { name });
-    return namesakes.keyByPlace(namesakes.begin(true));
+    const matcher = this.#matcherFor(parent, { name });
+    return matcher.keyByPosition(matcher.begin(true));
   }
 
   /** Marks a record as reached by this replay, and returns it. */
   reach(key: string): StepRecord | undefined {
-    this.#reached.add(key);
+    this.#reachedKeys.add(key);
     return this.records.get(key);
   }
 
   hasReached(key: string): boolean {
-    return this.#reached.has(key);
+    return this.#reachedKeys.has(key);
   }
 
   /** Returns the innermost scope that is still open, because work that a step has started may outlive the step. */
@@ -164,14 +175,14 @@ export class Replay {
   }
 
   setOrder(scope: Scope, order: number | undefined): void {
-    if (scope.order !== undefined) this.#ending.splice(this.#placeOf(scope.order), 1);
+    if (scope.order !== undefined) this.#endingScopes.splice(this.#indexOfOrder(scope.order), 1);
     scope.order = order;
-    if (order !== undefined) this.#ending.splice(this.#placeOf(order), 0, scope);
+    if (order !== undefined) this.#endingScopes.splice(this.#indexOfOrder(order), 0, scope);
   }
 
   /** Operations end in the same order in every attempt, so that those after them begin in the same order. */
   get nextToLeave(): Scope | undefined {
-    return this.#ending[0];
+    return this.#endingScopes[0];
   }
 
   mayLeave(scope: Scope): boolean {
@@ -186,12 +197,12 @@ export class Replay {
     this.setOrder(scope, undefined);
     this.working.delete(scope);
     this.#waiting.delete(scope);
-    scope.among?.namesakes.end();
+    scope.matchGroup?.matcher.end();
 
-    if (scope.contender) this.contending.delete(scope.contender);
-    scope.contender?.leave(this.now());
+    if (scope.participant) this.raceScopes.delete(scope.participant);
+    scope.participant?.leave(this.now());
     if (scope.storedEnd !== undefined) {
-      for (const contender of this.contending.keys()) contender.noteOutsideEnd(scope.storedEnd, this.now());
+      for (const participant of this.raceScopes.keys()) participant.recordOutsideWaitEnd(scope.storedEnd, this.now());
     }
 
     if (parent.parent?.open.has(parent)) {
@@ -201,7 +212,7 @@ export class Replay {
     }
 
     scope.clearOutput();
-    this.failures.noteEnd(scope);
+    this.failures.recordEnd(scope);
     this.#writer = this.nearestOpen(this.#writer);
   }
 
@@ -225,7 +236,7 @@ export class Replay {
     this.failures.prepareRetry(error, scope);
     this.#hasFailed ||= hasUnfinished;
     this.#stopWriting(scope);
-    scope.namesakes.clear();
+    scope.matcher.clear();
     scope.clearOutput();
     scope.isReplaying = this.records.marks.has(scope.key);
     scope.hasDropped = false;
@@ -237,11 +248,11 @@ export class Replay {
 
   /** Whether what a scope writes is sent at once, and not held because of parallel branches. */
   maySend(scope: Scope): boolean {
-    return this.#writer === scope || scope.path.every(({ open, held }) => open.size <= 1 && held.length === 0);
+    return this.#writer === scope || scope.path.every(({ open, buffered }) => open.size <= 1 && buffered.length === 0);
   }
 
   write(scope: Scope, output: Output): void {
-    this.failures.noteWrite(scope);
+    this.failures.recordWrite(scope);
     if (scope.isReplaying) {
       scope.hasDropped = true;
       if (scope.parent) append(scope.final, output);
@@ -256,7 +267,7 @@ export class Replay {
       this.outbox.add(output);
       if (scope.parent) append(scope.unfinished, output);
     } else {
-      append(scope.held, output);
+      append(scope.buffered, output);
     }
   }
 
@@ -265,19 +276,19 @@ export class Replay {
    * to be committed.
    */
   restoreOutput(scope: Scope, { output = [], marks, status, attempt, state, key }: StepRecord): boolean {
-    let final = state?.final ?? 0;
-    if (marks) final = output.length;
-    else if (attempt === 0) final = 0;
+    let finalCount = state?.final ?? 0;
+    if (marks) finalCount = output.length;
+    else if (attempt === 0) finalCount = 0;
 
-    scope.final = output.slice(0, final);
-    if (final === output.length) return false;
+    scope.final = output.slice(0, finalCount);
+    if (finalCount === output.length) return false;
     if (status === "completed") {
-      scope.held = [...output];
+      scope.buffered = [...output];
       return true;
     }
 
     scope.isReplaying = false;
-    for (const item of output.slice(final)) this.write(scope, item);
+    for (const item of output.slice(finalCount)) this.write(scope, item);
     this.#unfinishedRecords.add(key);
     return false;
   }
@@ -286,9 +297,9 @@ export class Replay {
    * Records that the handler has received a steering message. No `step` part is sent, because a message can arrive in
    * the middle of other output.
    */
-  takeMessage(scope: Scope, key: string, id: string, text: string, at?: number): void {
+  recordMessage(scope: Scope, key: string, id: string, text: string, at?: number): void {
     const output = [{ type: "message" as const, id, text }];
-    const own = {
+    const fields = {
       kind: "message",
       name: "",
       status: "completed",
@@ -297,11 +308,11 @@ export class Replay {
       state: { message: id, ...(at !== undefined && { at }) },
     } as const;
 
-    this.showMessage(this.put(scope, key, { ...own, ended_ms: this.now() }));
+    this.sendMessagePart(this.put(scope, key, { ...fields, ended_ms: this.now() }));
   }
 
   /** Sends a message's part, unless the stream already has it. */
-  showMessage({ key, marks, output = [] }: StepRecord): void {
+  sendMessagePart({ key, marks, output = [] }: StepRecord): void {
     if (marks || this.#unfinishedRecords.has(key)) return;
     for (const part of output) this.outbox.add(part);
     if (output.length > 0) this.#unfinishedRecords.add(key);
@@ -310,12 +321,12 @@ export class Replay {
   // Records
 
   /** Changes a scope's record, which is sent with the next commit. */
-  record(scope: Scope, changes: Changes): StepRecord {
-    const { operation, among, parent = this.root } = scope;
+  record(scope: Scope, changes: RecordChanges): StepRecord {
+    const { operation, matchGroup, parent = this.root } = scope;
     const { kind = "step", digest, recognition, variant } = operation;
-    const known = recognition === "step" && digest ? among?.namesakes.state(digest) : undefined;
+    const matcherState = recognition === "step" && digest ? matchGroup?.matcher.state(digest) : undefined;
 
-    const own = {
+    const fields = {
       kind,
       name: scope.label,
       digest,
@@ -325,40 +336,40 @@ export class Replay {
     };
 
     const cleared = { ended_ms: undefined, order: undefined, output: undefined, result: undefined };
-    const state = { ...scope.state, ...known, ...(variant !== undefined && { variant }), ...changes.state };
+    const state = { ...scope.state, ...matcherState, ...(variant !== undefined && { variant }), ...changes.state };
     scope.isRecorded = true;
-    return this.put(parent, scope.key, { ...own, ...cleared, ...changes, state });
+    return this.put(parent, scope.key, { ...fields, ...cleared, ...changes, state });
   }
 
   /**
    * Updates a record directly inside a scope. The enclosing steps are recorded too, so that a replay can match them.
    */
-  put(parent: Scope, key: string, changes: Changes): StepRecord {
+  put(parent: Scope, key: string, changes: RecordChanges): StepRecord {
     if (parent.parent && !parent.isRecorded) this.record(parent, { status: "running" });
     const times = this.records.get(key) ? {} : { tries: 1, started_ms: this.now(), began: this.records.lastOrder };
     return this.records.put(key, { ...times, attempt: this.attempt, ...changes }, parent.key);
   }
 
   /** Returns the end time and the next `order`, for an operation that ends now. */
-  ending(): { ended_ms: number; order: number } {
+  endFields(): { ended_ms: number; order: number } {
     this.records.lastOrder += 1;
     return { ended_ms: this.now(), order: this.records.lastOrder };
   }
 
   /** Records an operation's end, and its output for a retry. */
-  finish(scope: Scope, changes: Changes): StepRecord {
+  finish(scope: Scope, changes: RecordChanges): StepRecord {
     const { kind } = scope.operation;
     const all: Output[] = [];
-    for (const output of [...scope.final, ...scope.unfinished, ...scope.held]) append(all, output);
+    for (const output of [...scope.final, ...scope.unfinished, ...scope.buffered]) append(all, output);
     const chars = all.length > 0 ? JSON.stringify(all).length : 0;
     const fits = chars <= OUTPUT_CHARS_ALWAYS_KEPT || chars + JSON.stringify(changes).length <= RECORD_CHARS_MAX;
 
     // A race always replays its winner, which has the output.
     const output = all.length > 0 && fits && kind !== "race" ? all : undefined;
     const state = { ...changes.state, ...(!fits && { output_omitted: true }) };
-    if (scope.contender?.parent) state.at = scope.contender.finish(this.now());
+    if (scope.participant?.parent) state.at = scope.participant.finish(this.now());
 
-    const record = this.record(scope, { ...changes, ...this.ending(), output, state });
+    const record = this.record(scope, { ...changes, ...this.endFields(), output, state });
     this.setOrder(scope, record.order);
     return record;
   }
@@ -367,12 +378,12 @@ export class Replay {
    * Records an operation's failure as caught. If the handler handles the error and continues, a replay must take the
    * same path.
    */
-  noteFailure(scope: Scope, error: unknown, changes?: Changes): void {
+  recordFailure(scope: Scope, error: unknown, changes?: RecordChanges): void {
     if (changes) {
-      const final = scope.final.length;
+      const finalCount = scope.final.length;
       const { unfinished } = scope;
-      scope.hasDiscarded = scope.held.length > 0;
-      scope.held = [];
+      scope.hasDiscarded = scope.buffered.length > 0;
+      scope.buffered = [];
       const { output } = this.finish(scope, { ...changes, status: "caught" });
 
       // The parts are not merged, so that a replay can tell which of them are not final and write those again.
@@ -380,9 +391,9 @@ export class Replay {
       const { state, marks: earlier } = this.records.get(scope.key) ?? {};
 
       // Starting to wait for an event has made earlier output final. A replay learns that only from the record's marks.
-      const kept = scope.operation.kind === "event" ? earlier : undefined;
-      const marks = kept ?? (unfinished.length > 0 ? undefined : this.records.marksOf([]));
-      this.records.put(scope.key, { output: parts, marks, state: { ...state, final } });
+      const eventMarks = scope.operation.kind === "event" ? earlier : undefined;
+      const marks = eventMarks ?? (unfinished.length > 0 ? undefined : this.records.marksOf([]));
+      this.records.put(scope.key, { output: parts, marks, state: { ...state, final: finalCount } });
       if (unfinished.length > 0) this.#unfinishedRecords.add(scope.key);
     }
 
@@ -401,7 +412,7 @@ export class Replay {
 
   /** Sends the pending records with a `step` part, after the held output. `keys` are the records that the scope has written. */
   commit(scope: Scope, keys: string[]): number {
-    const isSilent = scope.final.length + scope.unfinished.length + scope.held.length === 0;
+    const isSilent = scope.final.length + scope.unfinished.length + scope.buffered.length === 0;
     const isStep =
       scope.operation.kind === "step" || scope.operation.kind === "branch" || scope.operation.kind === "race";
 
@@ -410,18 +421,18 @@ export class Replay {
     if (this.#hasFailed && isSilent && isStep) return this.save();
 
     for (const outer of scope.path) {
-      for (const output of outer.held) this.outbox.add(output);
-      for (const output of [...outer.unfinished, ...outer.held]) append(outer.final, output);
+      for (const output of outer.buffered) this.outbox.add(output);
+      for (const output of [...outer.unfinished, ...outer.buffered]) append(outer.final, output);
       outer.unfinished = [];
-      outer.held = [];
+      outer.buffered = [];
       if (outer.parent && !outer.parent.isReplaying && !outer.parent.hasDiscarded) {
         this.records.marks.set(outer.parent.key, outer.key);
       }
     }
 
-    const around = scope.path.slice(0, -1).map(({ key }) => key);
+    const enclosingKeys = scope.path.slice(0, -1).map(({ key }) => key);
     for (const key of this.#unfinishedRecords) this.records.put(key, { marks: this.records.marksOf([]) });
-    for (const key of keys) this.records.put(key, { marks: this.records.marksOf(around) });
+    for (const key of keys) this.records.put(key, { marks: this.records.marksOf(enclosingKeys) });
 
     this.#unfinishedRecords.clear();
     this.#hasFailed = false;
@@ -445,17 +456,17 @@ export class Replay {
   // Divergence
 
   /** Flags the records directly inside a scope that the replay has not reached, and returns them. */
-  leaveBehind(scope: Scope): StepRecord[] {
-    const isLeft = (record: StepRecord): boolean =>
-      !this.#reached.has(record.key) &&
+  flagUnreached(scope: Scope): StepRecord[] {
+    const isUnreached = (record: StepRecord): boolean =>
+      !this.#reachedKeys.has(record.key) &&
       !record.left_behind &&
-      !record.key.startsWith(STARTED) &&
+      !record.key.startsWith(STARTED_CHILD_PREFIX) &&
       record.kind !== "message" &&
       (isFinished(record) || record.status === "waiting");
 
     return this.records
       .inside(scope.key)
-      .filter(isLeft)
+      .filter(isUnreached)
       .map(({ key }) => this.records.put(key, { left_behind: true }));
   }
 
@@ -480,7 +491,7 @@ export class Replay {
   }
 
   #checkEffects(scope: Scope): void {
-    for (const namesakes of scope.namesakes.values()) namesakes.checkEffects();
+    for (const matcher of scope.matcher.values()) matcher.checkEffects();
   }
 
   #checkMark({ isReplaying, key }: Scope): void {
@@ -493,29 +504,30 @@ export class Replay {
     );
   }
 
-  #namesakes(parent: Scope, { name, formerName }: Operation): Namesakes {
-    const hasRecords = (name: string): boolean => this.records.withStem(`${parent.key}/${name}`).length > 0;
-    let namesakes = parent.namesakes.get(name);
-    if (!namesakes) {
-      const stem = `${parent.key}/${formerName && hasRecords(formerName) && !hasRecords(name) ? formerName : name}`;
-      namesakes = new Namesakes(stem, this.records.withStem(stem));
-      parent.namesakes.set(name, namesakes);
+  #matcherFor(parent: Scope, { name, formerName }: Operation): RecordMatcher {
+    const hasRecords = (name: string): boolean => this.records.withKeyPrefix(`${parent.key}/${name}`).length > 0;
+    let matcher = parent.matcher.get(name);
+    if (!matcher) {
+      const keyPrefix = `${parent.key}/${formerName && hasRecords(formerName) && !hasRecords(name) ? formerName : name}`;
+      matcher = new RecordMatcher(keyPrefix, this.records.withKeyPrefix(keyPrefix));
+      parent.matcher.set(name, matcher);
     }
-    return namesakes;
+    return matcher;
   }
 
   #restore(scope: Scope, record: StepRecord): void {
     const { status, state = {}, tries = 0 } = record;
-    const goesOn = isFinished(record) || status === "waiting" || (status === "failed" && record.kind === "call");
+    const continuesRecord =
+      isFinished(record) || status === "waiting" || (status === "failed" && record.kind === "call");
 
     scope.isRestored = true;
-    scope.isRecorded = goesOn;
-    scope.tries = goesOn ? tries : tries + 1;
+    scope.isRecorded = continuesRecord;
+    scope.tries = continuesRecord ? tries : tries + 1;
     if (status !== "pending") scope.began = record.began ?? 0;
-    if (goesOn) scope.startedMs = record.started_ms ?? 0;
-    if (goesOn) this.setOrder(scope, record.order);
+    if (continuesRecord) scope.startedMs = record.started_ms ?? 0;
+    if (continuesRecord) this.setOrder(scope, record.order);
 
-    const formerIds = [...(state.former_ids ?? []), ...(!goesOn && record.question ? [record.question] : [])];
+    const formerIds = [...(state.former_ids ?? []), ...(!continuesRecord && record.question ? [record.question] : [])];
     if (formerIds.length > 0) scope.state.former_ids = formerIds;
     if (state.idempotency_key) scope.state.idempotency_key = state.idempotency_key;
     if (state.failures && isOpen(record)) scope.state.failures = state.failures;
@@ -525,12 +537,12 @@ export class Replay {
     if (this.#writer === scope) this.#writer = this.nearestOpen(scope.parent);
   }
 
-  #placeOf(order: number): number {
+  #indexOfOrder(order: number): number {
     let low = 0;
-    let high = this.#ending.length;
+    let high = this.#endingScopes.length;
     while (low < high) {
       const middle = (low + high) >> 1;
-      if (Number(this.#ending[middle]?.order) < order) low = middle + 1;
+      if (Number(this.#endingScopes[middle]?.order) < order) low = middle + 1;
       else high = middle;
     }
     return low;

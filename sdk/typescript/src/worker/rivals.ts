@@ -3,58 +3,62 @@
 
 import { setImmediate as nextTurn } from "node:timers/promises";
 import { type Attempt, warn } from "./attempt.js";
-import type { Contender, Position } from "./contenders.js";
+import type { RaceParticipant, RacePosition } from "./contenders.js";
 import type { Scope } from "./scope.js";
 
 export const TIMER_MS_MAX = 2 ** 31 - 1;
 
-type Reason = "outcome" | "timer" | "step" | "branch";
+type HoldReason = "outcome" | "timer" | "step" | "branch";
 
 /** The time from which a new sleep or timeout counts. */
-export function timerStart({ replay }: Attempt, { contender, isRestored }: Scope): number {
-  return contender && !isRestored ? contender.timerStart(replay.now()) : replay.now();
+export function timerStart({ replay }: Attempt, { participant, isRestored }: Scope): number {
+  return participant && !isRestored ? participant.timerStart(replay.now()) : replay.now();
 }
 
 /** Call this before a wait consumes its outcome. `storedAt` is absent if the server did not report a time. */
-export async function orderOutcome(attempt: Attempt, scope: Scope, stored?: number, number = 0): Promise<void> {
-  const { contender } = scope;
-  if (contender) await hold(attempt, scope, contender, contender.positionOf(stored ?? attempt.replay.now(), number));
-  else if (scope.isRestored) scope.storedEnd = stored;
+export async function orderOutcome(attempt: Attempt, scope: Scope, storedAt?: number, eventNumber = 0): Promise<void> {
+  const { participant } = scope;
+  if (participant) {
+    const end = participant.positionOf(storedAt ?? attempt.replay.now(), eventNumber);
+    await holdForCompetitors(attempt, scope, participant, end);
+  } else if (scope.isRestored) {
+    scope.storedEnd = storedAt;
+  }
 }
 
 /** Call this before a sleep, a timeout or a retry delay ends. */
 export async function orderTimer(attempt: Attempt, scope: Scope, until: number): Promise<void> {
-  const { contender } = scope;
-  if (contender) await hold(attempt, scope, contender, contender.positionOf(until), "timer");
+  const { participant } = scope;
+  if (participant) await holdForCompetitors(attempt, scope, participant, participant.positionOf(until), "timer");
   else if (scope.isRestored) scope.storedEnd = until;
 }
 
 /** Call this before a step's function runs. */
-export async function orderStep(attempt: Attempt, scope: Scope, contender: Contender): Promise<void> {
-  await hold(attempt, scope, contender, contender.position(attempt.replay.now()), "step");
-  contender.resume(attempt.replay.now(), false);
+export async function orderStep(attempt: Attempt, scope: Scope, participant: RaceParticipant): Promise<void> {
+  await holdForCompetitors(attempt, scope, participant, participant.position(attempt.replay.now()), "step");
+  participant.resume(attempt.replay.now(), false);
   attempt.changed.notify();
 }
 
 /** Call this before a branch is declared the winner. */
-export function orderBranch(attempt: Attempt, scope: Scope, contender: Contender): Promise<void> {
-  return hold(attempt, scope, contender, contender.position(attempt.replay.now()), "branch");
+export function orderBranch(attempt: Attempt, scope: Scope, participant: RaceParticipant): Promise<void> {
+  return holdForCompetitors(attempt, scope, participant, participant.position(attempt.replay.now()), "branch");
 }
 
-export async function hold(
+export async function holdForCompetitors(
   attempt: Attempt,
   scope: Scope,
-  contender: Contender,
-  end: Position,
-  reason: Reason = "outcome",
+  participant: RaceParticipant,
+  end: RacePosition,
+  reason: HoldReason = "outcome",
 ): Promise<void> {
-  contender.hold(end, reason === "timer" ? scope.startedMs : undefined);
+  participant.hold(end, reason === "timer" ? scope.startedMs : undefined);
   attempt.changed.notify();
   const knownUntil = Math.min(end.time, attempt.replay.now());
 
   for (;;) {
     attempt.throwIfEnded(scope);
-    const ms = delayMs(attempt, contender, reason);
+    const ms = delayMs(attempt, participant, reason);
     if (ms > 0) {
       await attempt.changed.wait(ms === Infinity ? undefined : Math.min(ms, TIMER_MS_MAX));
       // A competitor that has just ended an operation must be able to start its next one first.
@@ -63,25 +67,25 @@ export async function hold(
     }
 
     // A request before every step would cost too much, and only the end of a wait or a branch decides the race.
-    const rivals = reason === "step" ? [] : [...contender.rivals()];
-    const stale = rivals.filter(({ hasNews, checkedAt }) => hasNews && checkedAt < knownUntil);
+    const competitors = reason === "step" ? [] : [...participant.competitors()];
+    const stale = competitors.filter(({ mayHaveEnded, checkedAt }) => mayHaveEnded && checkedAt < knownUntil);
     if (stale.length === 0) break;
-    await check(attempt, stale);
+    await refreshWaits(attempt, stale);
   }
 
-  contender.isHeld = false;
+  participant.isHeld = false;
 }
 
-function delayMs(attempt: Attempt, contender: Contender, reason: Reason): number {
+function delayMs(attempt: Attempt, participant: RaceParticipant, reason: HoldReason): number {
   const { replay } = attempt;
-  for (const rival of contender.rivals()) {
-    const scope = replay.contending.get(rival);
+  for (const competitor of participant.competitors()) {
+    const scope = replay.raceScopes.get(competitor);
     // This competitor cannot start its wait until a step outside the race has stopped writing, which may take a long
     // time.
-    if (reason === "step" && scope && !rival.end && !replay.mayCommit(scope)) continue;
-    const ms = rival.delayMs(contender, replay.now(), isReplaying(attempt, rival));
+    if (reason === "step" && scope && !competitor.end && !replay.mayCommit(scope)) continue;
+    const ms = competitor.delayMs(participant, replay.now(), isReplaying(attempt, competitor));
     // Wake the competitor, because its timer is late if the machine was suspended.
-    if (ms > 0 && scope && rival.hasNews) attempt.wake(scope);
+    if (ms > 0 && scope && competitor.mayHaveEnded) attempt.wake(scope);
     if (ms > 0) return ms;
   }
 
@@ -89,31 +93,31 @@ function delayMs(attempt: Attempt, contender: Contender, reason: Reason): number
 }
 
 /** Whether a competitor has yet to reach recorded operations, which may have ended long ago. */
-function isReplaying({ replay }: Attempt, rival: Contender): boolean {
-  if (rival.clock.jumps) return true;
-  const inner = replay.records.inside(rival.key);
+function isReplaying({ replay }: Attempt, competitor: RaceParticipant): boolean {
+  if (competitor.clock.jumps) return true;
+  const inner = replay.records.inside(competitor.key);
   return inner.some(({ kind, status, key }) => kind !== "message" && status !== "withdrawn" && !replay.hasReached(key));
 }
 
 /** Asks the server whether these waits have ended, because a notification may be lost or still on its way. */
-async function check(attempt: Attempt, rivals: Contender[]): Promise<void> {
+async function refreshWaits(attempt: Attempt, competitors: RaceParticipant[]): Promise<void> {
   const { replay, outcomes } = attempt;
-  const asked: Contender[] = [];
-  for (const rival of rivals) {
-    rival.checkedAt = replay.now();
-    const wait = replay.contending.get(rival)?.wait;
-    if (!wait) outcomes.noteMessages();
-    else if (wait.event !== undefined) outcomes.noteEvents(wait.event);
-    else if (wait.question || wait.children) asked.push(rival);
+  const toRefresh: RaceParticipant[] = [];
+  for (const competitor of competitors) {
+    competitor.checkedAt = replay.now();
+    const wait = replay.raceScopes.get(competitor)?.wait;
+    if (!wait) outcomes.signalMessages();
+    else if (wait.event !== undefined) outcomes.signalEvents(wait.event);
+    else if (wait.question || wait.children) toRefresh.push(competitor);
   }
 
-  if (asked.length === 0) return;
+  if (toRefresh.length === 0) return;
 
-  for (const rival of asked) rival.isBeingChecked = true;
+  for (const competitor of toRefresh) competitor.isBeingChecked = true;
   await outcomes.refresh().catch((error: Error) => {
     if (!attempt.hasEnded) warn(`task ${attempt.task.id}: cannot read the step records: ${error.message}`);
     attempt.interrupt("lost");
   });
-  for (const rival of asked) rival.isBeingChecked = false;
+  for (const competitor of toRefresh) competitor.isBeingChecked = false;
   attempt.changed.notify();
 }

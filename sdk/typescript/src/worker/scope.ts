@@ -1,9 +1,9 @@
 // A scope is the in-memory state of the handler, or of one of its operations, while it runs. Scopes form a tree.
 
-import type { Contender } from "./contenders.js";
-import type { Namesakes } from "./namesakes.js";
+import type { RaceParticipant } from "./contenders.js";
+import type { RecordMatcher } from "./namesakes.js";
 import type { Output } from "./outbox.js";
-import type { Kind, State } from "./records.js";
+import type { RecordKind, RecordState } from "./records.js";
 
 /** Describes what an operation waits for. If no field is set, the operation waits for its child task to be created. */
 export interface Wait {
@@ -27,7 +27,7 @@ export interface Operation {
   /** What `name` was in an earlier version of the handler. */
   formerName?: string | undefined;
   /** An operation without a kind has no record of its own. */
-  kind?: Kind;
+  kind?: RecordKind;
   /** The name that people see. */
   label?: string;
   digest?: string;
@@ -42,7 +42,7 @@ export interface Operation {
 }
 
 /** The reports of usage in one try of a scope. */
-export interface Reports {
+export interface UsageReports {
   generation: number;
   hasAcquired: boolean;
   /** The scope's `lastOrder` at the newest report. `counts` has how often each report was made since then. */
@@ -58,9 +58,9 @@ export class Scope {
   /** The open operations directly inside this scope. */
   readonly open = new Set<Scope>();
   /** A record matcher for each name of an operation that has started directly inside this scope. */
-  readonly namesakes = new Map<string, Namesakes>();
+  readonly matcher = new Map<string, RecordMatcher>();
   /** The matcher for this operation's name, and the operation's position among those with that name. */
-  among: { namesakes: Namesakes; place: number } | undefined;
+  matchGroup: { matcher: RecordMatcher; position: number } | undefined;
 
   // While `isReplaying` is true, the stream already has what the scope writes, so its output is dropped.
   isReplaying = false;
@@ -75,11 +75,11 @@ export class Scope {
   /** The output that has been sent since the last `step` part. A new attempt retracts it. */
   unfinished: Output[] = [];
   /** The output that is buffered until the scope ends, because parallel branches are running. */
-  held: Output[] = [];
+  buffered: Output[] = [];
 
   wait: Wait | undefined;
   /** Set if the operation is a race or is inside a race. */
-  contender: Contender | undefined;
+  participant: RaceParticipant | undefined;
   /** For a wait outside races that a replay has resumed, the time at which the server stored its outcome. */
   storedEnd: number | undefined;
   /** The operation's position in the order in which operations have ended. */
@@ -97,13 +97,13 @@ export class Scope {
   /** Increases when a try of the step is abandoned, so that calls from that try's function can be recognised. */
   generation = 0;
 
-  reports: Reports | undefined;
+  reports: UsageReports | undefined;
 
   tries = 1;
   startedMs = 0;
   began = 0;
   /** The part of its record's state that outlasts a try. */
-  state: State = {};
+  state: RecordState = {};
 
   constructor(
     readonly parent: Scope | undefined,
@@ -119,6 +119,6 @@ export class Scope {
   clearOutput(): void {
     this.final = [];
     this.unfinished = [];
-    this.held = [];
+    this.buffered = [];
   }
 }

@@ -38,7 +38,7 @@ export interface ProbeAddress {
   host: string | undefined;
 }
 
-export interface Settings {
+export interface WorkerSettings {
   name: string;
   drainMs: number;
   probe: ProbeAddress | undefined;
@@ -46,27 +46,27 @@ export interface Settings {
 
 const invalid = (message: string): Error => new InvalidRequest(message, "invalid_setting");
 
-export function nameOf(options: WorkerOptions): string {
+export function workerName(options: WorkerOptions): string {
   const name = options.name || setting(["MUSTER_WORKER_NAME"]) || `${hostname().slice(0, 180)}:${process.pid}`;
   if (/^\P{Cc}{1,200}$/u.test(name)) return name;
   throw invalid("The worker's name (MUSTER_WORKER_NAME) must have at most 200 characters, and no control characters.");
 }
 
-function drainMsOf({ drainTimeoutMs }: WorkerOptions): number {
+function drainTimeout({ drainTimeoutMs }: WorkerOptions): number {
   const seconds = setting(["MUSTER_DRAIN_SECONDS"]);
   if (seconds && !(Number(seconds) >= 0)) throw invalid("MUSTER_DRAIN_SECONDS must be a number that is 0 or more.");
   if (Number.isNaN(Number(drainTimeoutMs ?? 0))) throw invalid("`drainTimeoutMs` must be a number of milliseconds.");
   return Math.min(seconds ? Number(seconds) * 1_000 : (drainTimeoutMs ?? DRAIN_MS), TIMER_MS_MAX);
 }
 
-function probeOf({ probePort }: WorkerOptions): ProbeAddress | undefined {
-  const given = probePort ?? setting(["MUSTER_PROBE_PORT"]);
-  if (given === undefined) return undefined;
-  const port = Number(given);
+function probeAddress({ probePort }: WorkerOptions): ProbeAddress | undefined {
+  const portSetting = probePort ?? setting(["MUSTER_PROBE_PORT"]);
+  if (portSetting === undefined) return undefined;
+  const port = Number(portSetting);
   if (Number.isInteger(port) && port >= 1 && port <= 65_535) return { port, host: setting(["MUSTER_PROBE_HOST"]) };
   throw invalid("The health probe's port (MUSTER_PROBE_PORT) must be an integer from 1 to 65535.");
 }
 
-export function settingsOf(options: WorkerOptions): Settings {
-  return { name: nameOf(options), drainMs: drainMsOf(options), probe: probeOf(options) };
+export function settingsOf(options: WorkerOptions): WorkerSettings {
+  return { name: workerName(options), drainMs: drainTimeout(options), probe: probeAddress(options) };
 }

@@ -9,18 +9,18 @@ const KEY_BYTES = 32;
 /** Followed by a seed, this is an Ed25519 key in PKCS #8. */
 const PKCS8_PREFIX = Buffer.from("302e020100300506032b657004220420", "hex");
 
-const unusable = (message: string): InvalidRequest => new InvalidRequest(message, "invalid_signing_key");
+const signingKeyError = (message: string): InvalidRequest => new InvalidRequest(message, "invalid_signing_key");
 
 export class SigningKey {
   /** In base64, as the server shows it. */
   readonly publicKey: string;
   readonly #key: KeyObject;
 
-  constructor(given: string) {
-    const seed = given.trim();
+  constructor(encodedSeed: string) {
+    const seed = encodedSeed.trim();
     const isHex = /^[0-9a-f]{64}$/i.test(seed);
     if (!isHex && !/^[\w+/-]{43}=?$/.test(seed)) {
-      throw unusable(
+      throw signingKeyError(
         "The signing key (MUSTER_SIGNING_KEY) must be an Ed25519 seed of 32 bytes, encoded as base64 or hex.",
       );
     }
@@ -36,7 +36,7 @@ export class SigningKey {
   }
 }
 
-export interface Identity {
+export interface SigningIdentity {
   agent: string;
   key: SigningKey;
 }
@@ -45,14 +45,14 @@ export interface Identity {
 export class Signer {
   readonly #api: Api;
   readonly #seed: string | undefined;
-  #identity: Promise<Identity> | undefined;
+  #identity: Promise<SigningIdentity> | undefined;
 
   constructor(api: Api, seed?: string) {
     this.#api = api;
     this.#seed = seed;
   }
 
-  identity(): Promise<Identity> {
+  identity(): Promise<SigningIdentity> {
     this.#identity ??= this.#register().catch((error: unknown) => {
       this.#identity = undefined;
       throw error;
@@ -60,10 +60,12 @@ export class Signer {
     return this.#identity;
   }
 
-  async #register(): Promise<Identity> {
+  async #register(): Promise<SigningIdentity> {
     const seed = this.#seed || setting(["MUSTER_SIGNING_KEY"]);
     if (!seed) {
-      throw unusable("Negotiating needs a signing key. Set MUSTER_SIGNING_KEY, or run `muster init` to create a key.");
+      throw signingKeyError(
+        "Negotiating needs a signing key. Set MUSTER_SIGNING_KEY, or run `muster init` to create a key.",
+      );
     }
 
     const key = new SigningKey(seed);
@@ -71,7 +73,7 @@ export class Signer {
     if (!public_key) {
       await this.#api.request("PUT", `${pathOf("agents", id)}/public_key`, { public_key: key.publicKey });
     } else if (public_key !== key.publicKey) {
-      throw unusable(
+      throw signingKeyError(
         "The signing key does not match this agent's public key. Set MUSTER_SIGNING_KEY to the matching key, or " +
           `ask the operator to replace the public key with PUT ${pathOf("agents", id)}/public_key.`,
       );

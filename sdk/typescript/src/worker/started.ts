@@ -7,11 +7,11 @@
 
 import { pathOf } from "../client/api.js";
 import type { Attempt } from "./attempt.js";
-import { budgetWaitMs, type Created, refusalError } from "./children.js";
+import { budgetWaitMs, type CreationResult, refusalError } from "./children.js";
 import { decodeResult } from "./encoding.js";
 import { Fatal } from "./errors.js";
 import { pauseForBudget } from "./meters.js";
-import { isFinished, type Records, STARTED, type StepRecord, stemOf } from "./records.js";
+import { isFinished, type Records, STARTED_CHILD_PREFIX, type StepRecord, keyPrefixOf } from "./records.js";
 import type { Scope } from "./scope.js";
 
 /** The suffix of the id of a step that has started a child. */
@@ -24,12 +24,12 @@ export interface ChildRequest {
 }
 
 /** The result of a step that has started a child. */
-export interface Started {
+export interface StartedChild {
   child: string;
   request: ChildRequest;
 }
 
-const callKey = ({ key }: ChildRequest): string => `${STARTED}${key}#1`;
+const callKey = ({ key }: ChildRequest): string => `${STARTED_CHILD_PREFIX}${key}#1`;
 
 /** Returns the id of the child that this task has already created for a request. */
 export function recordedChild({ replay }: Attempt, request: ChildRequest): string | undefined {
@@ -40,11 +40,13 @@ export function recordedChild({ replay }: Attempt, request: ChildRequest): strin
 async function createChild(attempt: Attempt, request: ChildRequest, record: number | undefined): Promise<string> {
   const path = `${pathOf("tasks", attempt.task.id)}/children`;
   for (;;) {
-    const [answer] = await attempt.api.request<Created[]>("POST", path, { children: [{ task: request, record }] });
-    if (answer?.child) return answer.child.id;
-    const ms = budgetWaitMs(attempt, answer?.refusal);
+    const [result] = await attempt.api.request<CreationResult[]>("POST", path, {
+      children: [{ task: request, record }],
+    });
+    if (result?.child) return result.child.id;
+    const ms = budgetWaitMs(attempt, result?.refusal);
     attempt.throwIfEnded();
-    if (ms === 0) throw refusalError(answer?.refusal);
+    if (ms === 0) throw refusalError(result?.refusal);
     await pauseForBudget(attempt, ms);
   }
 }
@@ -92,8 +94,8 @@ export async function continueChildren(attempt: Attempt, requests: ChildRequest[
 }
 
 function requestsIn(records: Records, outer: StepRecord): ChildRequest[] {
-  if (outer.status === "completed" && stemOf(outer.key).endsWith(ID_SUFFIX)) {
-    return [(decodeResult(outer) as Started).request];
+  if (outer.status === "completed" && keyPrefixOf(outer.key).endsWith(ID_SUFFIX)) {
+    return [(decodeResult(outer) as StartedChild).request];
   }
   return records.inside(outer.key).flatMap((inner) => {
     // Children that only an earlier try of the step started are not part of the step's result.

@@ -5,14 +5,14 @@ import type { Attempt } from "./attempt.js";
 import { checkedDepth, checkedJson, checkedName, checkedString } from "./encoding.js";
 import { Fatal, Interrupted } from "./errors.js";
 
-const pathFor = ({ task }: Attempt): string => `${pathOf("tasks", task.id)}/state`;
+const statePath = ({ task }: Attempt): string => `${pathOf("tasks", task.id)}/state`;
 
 export async function readState<State>(attempt: Attempt, name: string): Promise<State> {
   if (!attempt.task.conversation_id) return {} as State;
-  const path = `${pathFor(attempt)}?name=${encodeURIComponent(name)}`;
-  const found = await attempt.endingIfLost(attempt.api.request<{ state: State | null }>("GET", path));
-  if (!found) throw new Interrupted();
-  return found.state ?? ({} as State);
+  const path = `${statePath(attempt)}?name=${encodeURIComponent(name)}`;
+  const response = await attempt.interruptIfClaimLost(attempt.api.request<{ state: State | null }>("GET", path));
+  if (!response) throw new Interrupted();
+  return response.state ?? ({} as State);
 }
 
 export function keepState(attempt: Attempt, state: unknown, name: string): void {
@@ -35,6 +35,6 @@ export async function sendStates(attempt: Attempt): Promise<void> {
 
   for (const [name, state] of attempt.states) {
     const body = { attempt: attempt.claim.attempt, name, state: state ?? null };
-    await attempt.endingIfLost(attempt.api.request("PUT", pathFor(attempt), body));
+    await attempt.interruptIfClaimLost(attempt.api.request("PUT", statePath(attempt), body));
   }
 }

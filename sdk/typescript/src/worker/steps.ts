@@ -1,16 +1,16 @@
 // Implements `task.step`. A step runs a function, retries it if its options allow that, and records the outcome. A
 // replay gets the recorded result or error instead of running the function again.
 
-import { check, type Schema } from "../client/schema.js";
+import { validateSchema, type Schema } from "../client/schema.js";
 import { randomUUID } from "node:crypto";
 import * as clientErrors from "../client/errors.js";
 import type { Fields } from "../client/values.js";
 import type { Attempt } from "./attempt.js";
 import { digest, digestOfArguments } from "./digests.js";
-import { checkedJson, decodeResult, type Encoded, encodeResult } from "./encoding.js";
+import { checkedJson, decodeResult, type EncodedResult, encodeResult } from "./encoding.js";
 import {
   ChildFailed,
-  describe,
+  errorToJson,
   Fatal,
   isFatal,
   NoDeal,
@@ -26,7 +26,7 @@ import { isFinished, type StepRecord } from "./records.js";
 import { orderBranch, orderStep, orderTimer } from "./rivals.js";
 import type { Operation, Scope } from "./scope.js";
 import { continueChildren, requestsToContinue } from "./started.js";
-import { makeTime, makeTimeAgain, waitUntil } from "./waits.js";
+import { extendDeadline, extendDeadlineForRetry, waitUntil } from "./waits.js";
 
 const BACKOFF_MS = 1_000;
 const BACKOFF_MS_MAX = 600_000;
@@ -97,7 +97,7 @@ export async function step(
 ): Promise<unknown> {
   const { name, schema } = options;
   const run = (): unknown => (attempt.wrapStep ? attempt.wrapStep(name, () => work(...args)) : work(...args));
-  const settings = { ...options, isOfUser: true };
+  const settings = { ...options, runsUserCode: true };
   if (!schema) return runOnce(attempt, operationOf(options, args), run, settings);
 
   // The result is also checked before it is recorded, so that an invalid result fails this step and a retry runs it
@@ -150,9 +150,9 @@ export async function requestStep<T>(attempt: Attempt, step: RequestStep, work: 
 }
 
 async function parse(name: string, schema: Schema, value: unknown): Promise<unknown> {
-  const checked = await check(schema, value);
-  if (!checked.misfit) return checked.value;
-  throw new Fatal(`the result of step "${name}" does not match its schema: ${checked.misfit.reason}`);
+  const checked = await validateSchema(schema, value);
+  if (!checked.issue) return checked.value;
+  throw new Fatal(`the result of step "${name}" does not match its schema: ${checked.issue.reason}`);
 }
 
 interface RunOptions extends Partial<StepOptions> {
@@ -160,7 +160,7 @@ interface RunOptions extends Partial<StepOptions> {
   onSettled?: (scope: Scope) => void;
   isExemptFromBudget?: boolean;
   /** Whether the step runs the application's code, which may take any amount of time. */
-  isOfUser?: boolean;
+  runsUserCode?: boolean;
 }
 
 export function runOnce(
@@ -170,11 +170,11 @@ export function runOnce(
   options: RunOptions,
 ): Promise<unknown> {
   return attempt.operation(operation, async (scope, record) => {
-    if (isFinished(record)) return replayed(attempt, scope, record);
+    if (isFinished(record)) return replayOutcome(attempt, scope, record);
 
-    const { contender } = scope;
+    const { participant } = scope;
     if (record?.status === "waiting") {
-      await makeTimeAgain(attempt, record);
+      await extendDeadlineForRetry(attempt, record);
       await backOff(attempt, scope, record.state?.until ?? 0, false);
     }
 
@@ -182,15 +182,15 @@ export function runOnce(
       if (attempt.checksBudget && operation.kind === "step" && !options.isExemptFromBudget) {
         await checkBudget(attempt, scope);
       }
-      if (options.isOfUser && mustHandOver(attempt, scope)) await awaitHandover(attempt, scope);
-      if (contender?.kind === "step") await orderStep(attempt, scope, contender);
+      if (options.runsUserCode && mustHandOver(attempt, scope)) await awaitHandover(attempt, scope);
+      if (participant?.kind === "step") await orderStep(attempt, scope, participant);
 
       // If the event loop was blocked, the timeout's timer is late, and another worker may already have the task.
       if (performance.now() > attempt.timesOutAt) await attempt.until(scope, () => false);
       attempt.throwIfEnded(scope);
 
       scope.isExecuting = true;
-      let encoded: Encoded;
+      let encoded: EncodedResult;
       try {
         const result = await tryOnce(attempt, scope, work, options.timeoutMs);
         encoded = encodeResult(`the result of step "${scope.label}"`, result);
@@ -201,10 +201,10 @@ export function runOnce(
         continue;
       }
 
-      if (contender?.kind === "branch") await orderBranch(attempt, scope, contender);
+      if (participant?.kind === "branch") await orderBranch(attempt, scope, participant);
       attempt.throwIfEnded(scope);
       options.onSettled?.(scope);
-      attempt.reportLeftBehind(scope);
+      attempt.reportUnreachedRecords(scope);
       await attempt.finish(scope, { status: "completed", ...encoded });
       return decodeResult(encoded);
     }
@@ -212,13 +212,13 @@ export function runOnce(
 }
 
 // Returns the recorded result of a finished step, or throws its recorded error.
-export async function replayed(attempt: Attempt, scope: Scope, record: StepRecord): Promise<unknown> {
+export async function replayOutcome(attempt: Attempt, scope: Scope, record: StepRecord): Promise<unknown> {
   const requests = requestsToContinue(attempt, scope);
   if (requests.length > 0) await continueChildren(attempt, requests);
   await attempt.replayOutput(scope, record);
   if (record.status === "completed") return decodeResult(record);
-  const error = restore(JSON.parse(record.state?.thrown ?? "{}") as Fields);
-  attempt.replay.noteFailure(scope, error);
+  const error = restoreError(JSON.parse(record.state?.thrown ?? "{}") as Fields);
+  attempt.replay.recordFailure(scope, error);
   throw error;
 }
 
@@ -229,7 +229,7 @@ function tryOnce(attempt: Attempt, scope: Scope, work: () => unknown, timeoutMs:
     timer = setTimeout(() => {
       const error = new TimedOut(`step '${scope.label}' took longer than ${timeoutMs} ms`);
       reject(error);
-      attempt.aborted([...attempt.replay.abandonTry(scope), scope], error);
+      attempt.signalAborted([...attempt.replay.abandonTry(scope), scope], error);
     }, timeoutMs);
     // `resolve(promise)` would lock in the outcome, and the timer could no longer reject.
     Promise.resolve(attempt.runIn(scope, work)).then(resolve, reject);
@@ -237,7 +237,7 @@ function tryOnce(attempt: Attempt, scope: Scope, work: () => unknown, timeoutMs:
 }
 
 /** Returns the delay before the next try, or `undefined` if the step is not tried again. */
-function delayAfter(
+function retryDelay(
   error: unknown,
   failures: number,
   { retries = 0, backoffMs = BACKOFF_MS }: Partial<StepOptions>,
@@ -251,38 +251,38 @@ function delayAfter(
 export async function retryOrThrow(attempt: Attempt, scope: Scope, error: unknown, options: RunOptions): Promise<void> {
   const { replay } = attempt;
   const { failures = 0 } = scope.state;
-  const delayMs = delayAfter(error, failures, options);
+  const delayMs = retryDelay(error, failures, options);
   if (delayMs === undefined) {
-    if (scope.contender?.kind === "branch") await orderBranch(attempt, scope, scope.contender);
+    if (scope.participant?.kind === "branch") await orderBranch(attempt, scope, scope.participant);
     attempt.throwIfEnded(scope);
     options.onSettled?.(scope);
     const exhausted = options.retries !== undefined && !isFatal(error);
-    const state = { thrown: JSON.stringify(copyOf(error)), ...(exhausted && { exhausted }) };
-    replay.noteFailure(scope, error, { error: describe(error), state });
+    const state = { thrown: JSON.stringify(serializeError(error)), ...(exhausted && { exhausted }) };
+    replay.recordFailure(scope, error, { error: errorToJson(error), state });
     throw error;
   }
 
-  attempt.aborted([...replay.abandonTry(scope), scope]);
+  attempt.signalAborted([...replay.abandonTry(scope), scope]);
   scope.isExecuting = false;
   const needsNewAttempt = replay.restart(scope, error);
 
   const until = replay.now() + Math.round(delayMs);
   if (!(error instanceof RetryLater)) scope.state.failures = failures + 1;
-  const state = { until, ...(scope.contender && { at: scope.contender.position(until).time }) };
-  replay.record(scope, { status: "waiting", error: describe(error), state });
+  const state = { until, ...(scope.participant && { at: scope.participant.position(until).time }) };
+  replay.record(scope, { status: "waiting", error: errorToJson(error), state });
   await attempt.save(scope);
 
-  await makeTime(attempt, delayMs);
+  await extendDeadline(attempt, delayMs);
   await backOff(attempt, scope, until, needsNewAttempt);
 }
 
 async function backOff(attempt: Attempt, scope: Scope, until: number, needsNewAttempt: boolean): Promise<void> {
   const at = attempt.replay.records.get(scope.key)?.state?.at ?? until;
-  if (scope.contender) scope.contender.backoff = { at, until, since: scope.startedMs };
+  if (scope.participant) scope.participant.backoff = { at, until, since: scope.startedMs };
   await waitUntil(attempt, scope, { until, isBackoff: true, needsNewAttempt });
-  if (scope.contender) {
+  if (scope.participant) {
     await orderTimer(attempt, scope, at);
-    scope.contender.resume(attempt.replay.now(), true);
+    scope.participant.resume(attempt.replay.now(), true);
     attempt.changed.notify();
   }
 
@@ -311,15 +311,18 @@ export function currentStep(attempt: Attempt, method: string): Scope {
   return scope;
 }
 
-function copyOf(thrown: unknown): Fields {
+function serializeError(thrown: unknown): Fields {
   const error = thrown instanceof Error ? thrown : new Error(String(thrown));
   errorPrototypes.set(error.constructor.name, Object.getPrototypeOf(error) as object);
-  const simple = Object.entries(error).filter(([, value]) => ["string", "number", "boolean"].includes(typeof value));
-  const [name, message] = [error.name, error.message].map(printable);
-  return { ...Object.fromEntries(simple), class: error.constructor.name, name, message };
+  const primitiveFields = Object.entries(error).filter(([, value]) =>
+    ["string", "number", "boolean"].includes(typeof value),
+  );
+  const name = printable(error.name);
+  const message = printable(error.message);
+  return { ...Object.fromEntries(primitiveFields), class: error.constructor.name, name, message };
 }
 
-function restore({ class: name, ...fields }: Fields): Error {
+function restoreError({ class: name, ...fields }: Fields): Error {
   return Object.setPrototypeOf(
     Object.assign(new Error(), fields),
     errorPrototypes.get(name) ?? Error.prototype,

@@ -4,13 +4,13 @@
 import { inSpan } from "../client/tracing.js";
 import { type Attempt, warn } from "./attempt.js";
 import { captureConsole } from "./console.js";
-import { describe, isFatal, Retry, RetryLater, TimedOut } from "./errors.js";
+import { errorToJson, isFatal, Retry, RetryLater, TimedOut } from "./errors.js";
 import { awaitsHandover, hasRunningStep } from "./handover.js";
 import { checkBudget } from "./meters.js";
 import type { Wait } from "./scope.js";
 import { sendStates } from "./states.js";
 import type { StopReason } from "./stop-reason.js";
-import { makeTime } from "./waits.js";
+import { extendDeadline } from "./waits.js";
 
 /** How long a waiting task keeps its slot before it is parked. A quick answer then needs no replay. */
 const HOLD_MS = 2_000;
@@ -20,7 +20,7 @@ const HOLDS_MAX = 30;
 /** Enough time for branches that start together to reach their operations. */
 const SHORT_HOLD_MS = 20;
 /** How long a task sleeps if it waits only because background children use up its limit on open children. */
-const ROOM_POLL_MS = 5_000;
+const CAPACITY_POLL_MS = 5_000;
 /**
  * A task that is parked to let its child run sleeps longer with each attempt. Otherwise it would take the slot back at
  * once.
@@ -29,13 +29,13 @@ const YIELD_MS_PER_ATTEMPT = 1_000;
 const YIELD_MS_MAX = 30_000;
 const DELAY_MS_MAX = 30 * 86_400_000;
 
-interface Parking {
+interface ParkRequest {
   waits: Wait[];
-  listens: boolean;
-  isBlocking: boolean;
+  listensForMessages: boolean;
+  blocksChild: boolean;
 }
 
-type Outcome = { output: unknown } | { error: unknown } | Parking;
+type HandlerOutcome = { output: unknown } | { error: unknown } | ParkRequest;
 
 export async function supervise(attempt: Attempt, handler: () => Promise<unknown>, timeoutMs?: number): Promise<void> {
   captureConsole();
@@ -52,11 +52,11 @@ export async function supervise(attempt: Attempt, handler: () => Promise<unknown
       });
     }
 
-    const outcome = attempt.hasEnded ? undefined : await outcomeOf(attempt, handler, timeoutMs);
-    if (outcome && "error" in outcome && !attempt.fault) return await fail(attempt, outcome.error);
+    const outcome = attempt.hasEnded ? undefined : await runHandler(attempt, handler, timeoutMs);
+    if (outcome && "error" in outcome && !attempt.fatalError) return await fail(attempt, outcome.error);
     if (outcome && "output" in outcome) {
       attempt.replay.checkOutput(attempt.replay.root);
-      attempt.reportLeftBehind(attempt.replay.root);
+      attempt.reportUnreachedRecords(attempt.replay.root);
     }
 
     await flush(attempt);
@@ -68,26 +68,26 @@ export async function supervise(attempt: Attempt, handler: () => Promise<unknown
     attempt.interrupt("lost");
     await attempt.transport.reportFailure(attempt, error);
     await attempt.flush();
-    await attempt.send("fail", { error: describe(error), retry: false });
+    await attempt.send("fail", { error: errorToJson(error), retry: false });
   }
 }
 
 async function flush(attempt: Attempt): Promise<void> {
   await attempt.flush();
-  if (attempt.fault) throw attempt.fault;
+  if (attempt.fatalError) throw attempt.fatalError;
 }
 
 /** Returns `undefined` if the attempt was interrupted from outside, or is to be handed over. */
-async function outcomeOf(
+async function runHandler(
   attempt: Attempt,
   handler: () => Promise<unknown>,
   timeoutMs: number | undefined,
-): Promise<Outcome | undefined> {
+): Promise<HandlerOutcome | undefined> {
   const { replay, changed, task, children, outcomes } = attempt;
-  let returned: Outcome | undefined;
-  let parking: Parking | undefined;
+  let returned: HandlerOutcome | undefined;
+  let parking: ParkRequest | undefined;
 
-  const settle = (outcome: Outcome): void => {
+  const settle = (outcome: HandlerOutcome): void => {
     if ((parking || attempt.stopReason === "timed_out") && "output" in outcome) {
       warn(
         `task ${task.id}: the handler continued after the task was parked or timed out, so its result is ` +
@@ -126,10 +126,14 @@ async function outcomeOf(
         await changed.wait();
       } else if (awaitsHandover(attempt) && !hasRunningStep(replay.root)) {
         break;
-      } else if (!(await changesWhileHeld(attempt))) {
+      } else if (!(await holdSlotUntilChange(attempt))) {
         if (awaitsHandover(attempt)) break;
         replay.checkWaits();
-        parking = { waits: replay.waits, listens: replay.listening.length > 0, isBlocking: children.areBlocked };
+        parking = {
+          waits: replay.waits,
+          listensForMessages: replay.listening.length > 0,
+          blocksChild: children.areBlocked,
+        };
         attempt.interrupt("parked");
       }
     }
@@ -142,8 +146,8 @@ async function outcomeOf(
 }
 
 function awaitsBackoff({ replay: { working } }: Attempt): boolean {
-  for (const { contender } of working) {
-    if (!contender?.awaitsBackoff) return false;
+  for (const { participant } of working) {
+    if (!participant?.awaitsBackoff) return false;
   }
   return working.size > 0;
 }
@@ -168,7 +172,7 @@ export function abortWith(attempt: Attempt, error: Error, reason: StopReason): v
   if (attempt.hasEnded) return;
   for (const scope of attempt.replay.working) {
     if (scope.operation.kind === "step" && scope.key && scope.order === undefined) {
-      attempt.replay.noteFailure(scope, error, { error: describe(error) });
+      attempt.replay.recordFailure(scope, error, { error: errorToJson(error) });
     }
   }
   attempt.failure = error;
@@ -180,19 +184,19 @@ const timersMs = (waits: Wait[], now: number): number[] => waits.map(({ until = 
 const asDelay = (ms: number): number => Math.max(0, Math.min(Math.round(ms), DELAY_MS_MAX));
 
 /** Keeps the slot of a waiting task for a while. Returns whether anything has happened meanwhile. */
-async function changesWhileHeld({ replay, changed, transport, outcomes, children }: Attempt): Promise<boolean> {
+async function holdSlotUntilChange({ replay, changed, transport, outcomes, children }: Attempt): Promise<boolean> {
   const { count } = changed;
   const hasChanged = async (ms?: number): Promise<boolean> => (await changed.wait(ms)) || changed.count !== count;
-  const polls = (): boolean => timersMs(replay.waits, replay.now()).some((ms) => ms <= HOLD_MS);
+  const wakesSoon = (): boolean => timersMs(replay.waits, replay.now()).some((ms) => ms <= HOLD_MS);
 
   // A handler that polls may sleep so briefly that it would never be parked, so a blocked child gets the slot at once.
-  if (children.areBlocked && polls()) return hasChanged(0);
+  if (children.areBlocked && wakesSoon()) return hasChanged(0);
   if (await hasChanged(SHORT_HOLD_MS)) return true;
 
   const { waits } = replay;
   if (!children.areBlocked && waits.some(({ keepsSlot }) => keepsSlot?.())) return hasChanged();
   if (children.areBlocked || waits.some(({ needsNewAttempt }) => needsNewAttempt)) return false;
-  if (polls()) return hasChanged();
+  if (wakesSoon()) return hasChanged();
   if (children.budgetWaitMs > 0) return false;
   if (waits.every(({ until, event }) => until !== undefined && event === undefined)) return false;
 
@@ -206,25 +210,27 @@ async function changesWhileHeld({ replay, changed, transport, outcomes, children
   return false;
 }
 
-function park(attempt: Attempt, { waits, listens, isBlocking }: Parking): Promise<void> {
+function park(attempt: Attempt, { waits, listensForMessages, blocksChild }: ParkRequest): Promise<void> {
   const tasks = waits.flatMap(({ children = [] }) => [...children]);
   const unanswered = waits.flatMap(({ question }) => question ?? []);
-  const events = waits.flatMap(({ event }) => event ?? []).map((name) => [name, attempt.inboxes.of(name).knownNumber]);
+  const events = waits
+    .flatMap(({ event }) => event ?? [])
+    .map((name) => [name, attempt.inboxes.forName(name).knownNumber]);
 
   const { budgetWaitMs, hasQueued } = attempt.children;
   const awaitsCreation =
     tasks.length === 0 && waits.some(({ question, event, until }) => !question && !event && until === undefined);
-  const lacksRoom = awaitsCreation && (hasQueued || budgetWaitMs === 0);
-  const creationMs = Math.min(budgetWaitMs || Infinity, lacksRoom ? ROOM_POLL_MS : Infinity);
+  const lacksCapacity = awaitsCreation && (hasQueued || budgetWaitMs === 0);
+  const creationMs = Math.min(budgetWaitMs || Infinity, lacksCapacity ? CAPACITY_POLL_MS : Infinity);
 
-  const yieldMs = isBlocking ? Math.min(attempt.replay.attempt * YIELD_MS_PER_ATTEMPT, YIELD_MS_MAX) : 0;
+  const yieldMs = blocksChild ? Math.min(attempt.replay.attempt * YIELD_MS_PER_ATTEMPT, YIELD_MS_MAX) : 0;
   const sleepMs = timersMs(waits, attempt.replay.now())
     .map((ms) => (ms > HOLD_MS ? ms : Math.max(ms, yieldMs)))
     .reduce((first, ms) => Math.min(first, ms), creationMs);
 
   return attempt.send("release", {
     wake_at_first: true,
-    wake_at_message: listens || undefined,
+    wake_at_message: listensForMessages || undefined,
     tasks,
     unanswered,
     events: events.length > 0 ? Object.fromEntries(events) : undefined,
@@ -261,13 +267,13 @@ async function fail(attempt: Attempt, error: unknown): Promise<void> {
   await flush(attempt);
 
   if (error instanceof RetryLater) {
-    await makeTime(attempt, error.afterMs);
+    await extendDeadline(attempt, error.afterMs);
     return attempt.send("release", { wake_at_first: true, sleep_ms: asDelay(error.afterMs) });
   }
 
   await attempt.transport.reportFailure(attempt, error);
   await attempt.send("fail", {
-    error: describe(error, failed[0]?.name),
+    error: errorToJson(error, failed[0]?.name),
     retry: !isFatal(error),
     retry_in_ms: error instanceof Retry ? asDelay(error.afterMs) : undefined,
     exhausted: failed[0]?.state?.exhausted && !isFatal(error) ? true : undefined,

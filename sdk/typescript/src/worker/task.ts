@@ -513,8 +513,8 @@ export interface WorkerTask<Input = Json> {
   charge: (amount: Amount) => Promise<void>;
 }
 
-function checkedPart(given: unknown): Part {
-  const part = checkedJson("a part", given);
+function checkedPart(value: unknown): Part {
+  const part = checkedJson("a part", value);
   if (!isFields(part) || typeof part.type !== "string" || part.type === "step") {
     throw new Fatal(
       "a part must be an object with a `type` field. The type must not be 'step', because that type is " +
@@ -552,10 +552,10 @@ export async function readHistory(
 }
 
 /** @internal */
-export function taskOf(attempt: Attempt): WorkerTask<unknown> {
+export function createWorkerTask(attempt: Attempt): WorkerTask<unknown> {
   // The signal is the key, because a copy of the task object has the same signal.
   attempts.set(attempt.signal, attempt);
-  const { id, input, external_client, claims, metadata, tags, is_instruction, schedule: by } = attempt.task;
+  const { id, input, external_client, claims, metadata, tags, is_instruction, schedule: startedBy } = attempt.task;
   const { client_agent_id, price, up_to, trigger } = attempt.task;
   const fields = isFields(input) ? input : { text: input };
 
@@ -572,7 +572,7 @@ export function taskOf(attempt: Attempt): WorkerTask<unknown> {
     tags: tags ?? {},
     conversation: attempt.conversation,
     isInstruction: is_instruction ?? false,
-    scheduledBy: by ? { name: by.name, dueAt: new Date(by.due_at) } : null,
+    scheduledBy: startedBy ? { name: startedBy.name, dueAt: new Date(startedBy.due_at) } : null,
     client: client_agent_id ?? "",
     price: price ?? null,
     upTo: up_to ?? null,
@@ -602,7 +602,7 @@ export function taskOf(attempt: Attempt): WorkerTask<unknown> {
         // A replay builds this text again, so rewording it could make a parked task diverge.
         throw new Fatal(`step "${options.name}" needs a function, not the result of calling it`);
       }
-      return awaitedLater<never>(step(attempt, options, attempt.transport.standIns?.get(options.name) ?? work, args));
+      return awaitedLater<never>(step(attempt, options, attempt.transport.stepMocks?.get(options.name) ?? work, args));
     },
     idempotencyKey: () => idempotencyKey(attempt),
     use: (amounts) => use(attempt, amounts),
@@ -610,19 +610,19 @@ export function taskOf(attempt: Attempt): WorkerTask<unknown> {
     stepSignal: () => attempt.signalOf(currentStep(attempt, "stepSignal")),
     approve: (prompt, options) => awaitedLater(ask(attempt, { ...options, kind: "approval", prompt })),
     ask: (prompt, options) => awaitedLater(ask(attempt, { ...options, kind: "input", prompt })),
-    call: (target: Target | TaskType, given?: unknown, options: CallOptions = {}) =>
-      awaitedLater<never>(call(attempt, target, given, options)),
+    call: (target: Target | TaskType, value?: unknown, options: CallOptions = {}) =>
+      awaitedLater<never>(call(attempt, target, value, options)),
     map: (target: Target | TaskType, inputs: Iterable<unknown>, options: MapOptions = {}) =>
       map(attempt, target, inputs, options),
-    start: (target: Target | TaskType, given?: unknown, options: CallOptions = {}) =>
-      awaitedLater<string>(start(attempt, target, given, options)),
-    defer: (target: string | TaskType, given?: unknown, options?: DeferOptions) =>
-      awaitedLater<Cleanup>(defer(attempt, target, given, options ?? {})),
+    start: (target: Target | TaskType, value?: unknown, options: CallOptions = {}) =>
+      awaitedLater<string>(start(attempt, target, value, options)),
+    defer: (target: string | TaskType, value?: unknown, options?: DeferOptions) =>
+      awaitedLater<Cleanup>(defer(attempt, target, value, options ?? {})),
     post: (instruction: unknown, options: Parameters<typeof post>[2] = {}) =>
       awaitedLater<void>(post(attempt, instruction, options)),
     setTitle: (title) => awaitedLater(setTitle(attempt, title)),
-    schedule: (name: string, target: string | TaskType, given: unknown, terms: ScheduleTerms = {}) =>
-      awaitedLater<ScheduleView>(schedule(attempt, name, target, given, terms)),
+    schedule: (name: string, target: string | TaskType, value: unknown, terms: ScheduleTerms = {}) =>
+      awaitedLater<ScheduleView>(schedule(attempt, name, target, value, terms)),
     schedules: () => awaitedLater(schedules(attempt)),
     deleteSchedule: (name) => awaitedLater(deleteSchedule(attempt, name)),
     race: (branches, options) => awaitedLater(race(attempt, branches, options?.id)),

@@ -44,7 +44,7 @@ export function canonicalName(name: string): string {
  * Returns the capability's registration, and with a `floor` also the one that answers its offers.
  * @internal
  */
-export function withTerms(plain: Registration, options: CapabilityOptions): Registration[] {
+export function withPricing(plain: Registration, options: CapabilityOptions): Registration[] {
   const { capability } = plain;
   const price = toMicros(options.price ?? 0, "`price`");
   const floor = options.floor === undefined ? undefined : toMicros(options.floor, "`floor`");
@@ -61,8 +61,11 @@ export function withTerms(plain: Registration, options: CapabilityOptions): Regi
   const priced = { ...plain, handler, terms: { price: toDecimal(price), handoffs: Boolean(options.handoffs) } };
 
   if (floor === undefined) return [priced];
-  const answer: Handler = (task) => bargain(attemptOf(task), capability, price, floor);
-  return [priced, { capability: ON_OFFER_FOR + capability, slots: BARGAINING_SLOTS, handler: answer, isTrigger: true }];
+  const offerHandler: Handler = (task) => bargain(attemptOf(task), capability, price, floor);
+  return [
+    priced,
+    { capability: ON_OFFER_FOR + capability, slots: BARGAINING_SLOTS, handler: offerHandler, isTrigger: true },
+  ];
 }
 
 /**

@@ -18,7 +18,7 @@ export interface Transport {
   /** Whether all slots are in use, so that a waiting task would keep other tasks from running. */
   readonly needsSlot: boolean;
   /** The functions that a test runs in place of steps, by step name. */
-  readonly standIns?: ReadonlyMap<string, (...args: unknown[]) => unknown>;
+  readonly stepMocks?: ReadonlyMap<string, (...args: unknown[]) => unknown>;
   readonly signer?: Signer;
   /**
    * Whether an uncaught exception fails the attempt that caused it. A host of agents handles such exceptions itself.
@@ -42,7 +42,7 @@ export interface Claim {
   moved?: boolean | undefined;
 }
 
-export interface UsageAnswer {
+export interface UsageResponse {
   wait_ms: number;
   is_spent: boolean;
 }
@@ -53,7 +53,7 @@ export function sendByRest(api: Api, action: Action, payload: Fields): Promise<u
 }
 
 /** Adds the step's name to the error with which the server rejected its record. */
-export function refusalOf(error: Error, record: StepRecord | undefined): Error {
+export function withStepName(error: Error, record: StepRecord | undefined): Error {
   if (!(error instanceof MusterError) || !record?.name) return error;
   const hint =
     error.code === "payload_too_large"

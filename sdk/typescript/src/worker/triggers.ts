@@ -4,12 +4,12 @@
 import { toDecimal, toMicros } from "../client/amounts.js";
 import type { Fields } from "../client/values.js";
 import type { Attempt } from "./attempt.js";
-import { currentPrice, type Move, sellerMove, type Standing } from "./bargaining.js";
+import { currentPrice, type Move, sellerMove, type NegotiationState } from "./bargaining.js";
 import { callHandler, type Registration } from "./consumer.js";
 import { checkedAmount } from "./encoding.js";
-import { makeMove, type Negotiation, readIfAtRound, standingOf } from "./negotiator.js";
+import { makeMove, type Negotiation, readIfAtRound, negotiationState } from "./negotiator.js";
 import { requestStep } from "./steps.js";
-import { attemptOf, taskOf } from "./task.js";
+import { attemptOf, createWorkerTask } from "./task.js";
 import { castBallot } from "./votes.js";
 
 export const ON_OFFER_FOR = "on:offer:";
@@ -30,27 +30,27 @@ export interface OfferInput {
   terms: Fields;
 }
 
-type Offered = Omit<OfferInput, "price"> & { is_for_capability: boolean };
+type OfferTaskInput = Omit<OfferInput, "price"> & { is_for_capability: boolean };
 
 function readIfCurrent({ api, task }: Attempt): Promise<Negotiation | undefined> {
-  const { negotiation_id, round } = task.input as Offered;
+  const { negotiation_id, round } = task.input as OfferTaskInput;
   return readIfAtRound(api, negotiation_id, round);
 }
 
-function respond(attempt: Attempt, choose: (standing: Standing) => Move): Promise<void> {
+function respond(attempt: Attempt, choose: (state: NegotiationState) => Move): Promise<void> {
   return requestStep(attempt, { name: "answer the offer" }, async () => {
     const negotiation = await readIfCurrent(attempt);
-    if (negotiation) await makeMove(attempt, negotiation, choose(standingOf(negotiation)));
+    if (negotiation) await makeMove(attempt, negotiation, choose(negotiationState(negotiation)));
   });
 }
 
 /** The built-in handler of a capability with a `floor`. */
 export function bargain(attempt: Attempt, capability: string, price: bigint, floor: bigint): Promise<void> {
-  const { terms, is_for_capability } = attempt.task.input as Offered;
+  const { terms, is_for_capability } = attempt.task.input as OfferTaskInput;
   // Only offers without further terms are negotiated. Signing other terms would promise something that no code has
   // checked.
   if (is_for_capability && Object.keys(terms).every((name) => name === "capability")) {
-    return respond(attempt, (standing) => sellerMove(standing, price, floor));
+    return respond(attempt, (state) => sellerMove(state, price, floor));
   }
 
   const example = JSON.stringify({ capability });
@@ -60,7 +60,7 @@ export function bargain(attempt: Attempt, capability: string, price: bigint, flo
   return respond(attempt, () => ({ kind: "reject", reason }));
 }
 
-function moveOf(decision: unknown, { isBidSigned }: Standing, price: string): Move {
+function moveOf(decision: unknown, { isBidSigned }: NegotiationState, price: string): Move {
   // An unsigned offer cannot be accepted, so the seller offers the same price for the buyer to accept.
   if (decision === true) return isBidSigned ? { kind: "accept" } : { kind: "counter", amount: toMicros(price) };
   if ((decision ?? false) === false) return { kind: "reject", reason: "the seller has declined the offer" };
@@ -71,11 +71,11 @@ function moveOf(decision: unknown, { isBidSigned }: Standing, price: string): Mo
 async function answerOffer(attempt: Attempt, decide: (offer: OfferInput) => Promise<unknown>): Promise<unknown> {
   const price = await requestStep(attempt, { name: "read the offer" }, async () => {
     const negotiation = await readIfCurrent(attempt);
-    return negotiation ? toDecimal(currentPrice(standingOf(negotiation))) : null;
+    return negotiation ? toDecimal(currentPrice(negotiationState(negotiation))) : null;
   });
   if (price === null) return null;
-  const decision = await decide({ ...(attempt.task.input as Offered), price });
-  await respond(attempt, (standing) => moveOf(decision, standing, price));
+  const decision = await decide({ ...(attempt.task.input as OfferTaskInput), price });
+  await respond(attempt, (state) => moveOf(decision, state, price));
   return decision;
 }
 
@@ -91,7 +91,9 @@ export function asTrigger(plain: Registration): Registration {
   const trigger = { ...plain, isTrigger: true };
   if (answersOffers(trigger)) {
     trigger.handler = (task) =>
-      answerOffer(attemptOf(task), (input) => callHandler(plain, Object.assign(taskOf(attemptOf(task)), { input })));
+      answerOffer(attemptOf(task), (input) =>
+        callHandler(plain, Object.assign(createWorkerTask(attemptOf(task)), { input })),
+      );
   } else if (plain.capability === "on:vote") {
     trigger.handler = async (task) => {
       const option = await callHandler(plain, task);

@@ -4,7 +4,7 @@
 // program have their usual effect.
 
 import { inspect } from "node:util";
-import { currentPlace, warn } from "./attempt.js";
+import { currentContext, warn } from "./attempt.js";
 import { Interrupted } from "./errors.js";
 import { abortWith } from "./supervisor.js";
 
@@ -15,11 +15,11 @@ const isInterruption = (error: unknown): boolean =>
 
 /** Fails the attempt that the error came from. Returns false if it did not come from a worker's handler. */
 function contain(error: unknown): boolean {
-  const place = currentPlace.getStore();
-  if (!place?.attempt.transport.containsUncaught) return false;
+  const context = currentContext.getStore();
+  if (!context?.attempt.transport.containsUncaught) return false;
   if (isInterruption(error)) return true;
 
-  const { attempt, scope, generation } = place;
+  const { attempt, scope, generation } = context;
   if (attempt.hasEnded || scope.isAborted || scope.generation !== generation) {
     warn(
       `task ${attempt.task.id}: the handler started background work without awaiting it, and that work ` +
@@ -59,7 +59,7 @@ export function containUncaught(): void {
   // Tools that use argument parsers such as commander and yargs call `process.exit` if a model passes bad arguments.
   const exit = process.exit.bind(process);
   process.exit = (...args): never => {
-    const attempt = currentPlace.getStore()?.attempt;
+    const attempt = currentContext.getStore()?.attempt;
     // Node ends the process anyway if a listener for uncaught exceptions throws, so such a listener keeps its exit code.
     const hasCrashed = attempt?.failure && attempt.stopReason === "lost";
     if (attempt?.transport.containsUncaught && attempt.isRunningCode && !hasCrashed) {

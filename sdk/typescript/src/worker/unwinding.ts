@@ -7,7 +7,7 @@ import type { Transport } from "./transport.js";
 /** A handler that ignores its signal must not keep its slot, or the process, for ever. */
 const UNWIND_MS = 5_000;
 
-export class Unwinding {
+export class InterruptedHandlers {
   readonly changed = new Notifier();
   readonly #attempts = new Set<Attempt>();
 
@@ -33,10 +33,10 @@ export class Unwinding {
 
   /** Keeps an interrupted attempt until its handler and all its steps have ended. */
   async add(attempt: Attempt): Promise<void> {
-    const end = performance.now() + UNWIND_MS;
+    const deadline = performance.now() + UNWIND_MS;
     this.#attempts.add(attempt);
     while (attempt.isRunningCode) {
-      const wasNotified = await attempt.changed.wait(Math.max(0, end - performance.now()));
+      const wasNotified = await attempt.changed.wait(Math.max(0, deadline - performance.now()));
       if (!wasNotified) break;
     }
 

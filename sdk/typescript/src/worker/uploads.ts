@@ -16,16 +16,16 @@ export async function upload(
   attempt: Attempt,
   data: FileData,
   options: UploadOptions,
-  isShown: boolean,
+  addsToStream: boolean,
 ): Promise<StoredFile> {
   const name = nameOf(data, options.name);
 
   async function store(): Promise<StoredFile> {
     const file = await transfersOf(attempt).upload(data, options);
-    if (isShown) await attempt.write(partOf(file) as Part);
+    if (addsToStream) await attempt.write(partOf(file) as Part);
     return file;
   }
 
-  const stepName = isShown ? "write a file" : "upload a file";
+  const stepName = addsToStream ? "write a file" : "upload a file";
   return (await libraryStep(attempt, { name: stepName }, store, [name])) as StoredFile;
 }

@@ -5,7 +5,7 @@ import type { Team } from "../client/accounts.js";
 import { isId } from "../client/targets.js";
 import { isFields } from "../client/values.js";
 import type { Attempt } from "./attempt.js";
-import { Fatal, isMissing, printable } from "./errors.js";
+import { Fatal, isNotFound, printable } from "./errors.js";
 import { receiveDeal } from "./events.js";
 import { idempotencyKey, requestStep } from "./steps.js";
 
@@ -80,7 +80,7 @@ export async function castBallot(attempt: Attempt, option: unknown): Promise<voi
       await attempt.api.request("POST", `${pathOf("teams", team_id)}/votes/${vote_id}/ballot`, { option });
     } catch (error) {
       // The vote has closed, perhaps because an earlier attempt cast this ballot.
-      if (!isMissing(error)) throw error;
+      if (!isNotFound(error)) throw error;
     }
   });
 }

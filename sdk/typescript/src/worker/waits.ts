@@ -4,10 +4,10 @@ import { pathOf } from "../client/api.js";
 import { MusterError } from "../client/errors.js";
 import { asText } from "../client/values.js";
 import type { Attempt } from "./attempt.js";
-import { Contender } from "./contenders.js";
+import { RaceParticipant } from "./contenders.js";
 import { Fatal } from "./errors.js";
 import type { StepRecord } from "./records.js";
-import { hold, orderTimer, TIMER_MS_MAX, timerStart } from "./rivals.js";
+import { holdForCompetitors, orderTimer, TIMER_MS_MAX, timerStart } from "./rivals.js";
 import type { Scope, Wait } from "./scope.js";
 
 const DAY_MS = 86_400_000;
@@ -18,10 +18,10 @@ const SHORT_SLEEP_MS = 2_000;
  * Extends the task's default deadline if a wait would come close to it. Returns false if the client has set a deadline
  * that is too early.
  */
-export async function makeTime(attempt: Attempt, ms: number): Promise<boolean> {
-  const leftMs = Date.parse(attempt.task.deadline_at ?? "") - attempt.replay.now();
+export async function extendDeadline(attempt: Attempt, ms: number): Promise<boolean> {
+  const remainingMs = Date.parse(attempt.task.deadline_at ?? "") - attempt.replay.now();
   const marginMs = ms > SHORT_SLEEP_MS ? DAY_MS : 0;
-  const needsExtension = ms + marginMs > leftMs;
+  const needsExtension = ms + marginMs > remainingMs;
   if (!needsExtension) return true;
 
   try {
@@ -34,9 +34,9 @@ export async function makeTime(attempt: Attempt, ms: number): Promise<boolean> {
 }
 
 /** Extends the deadline for a wait that a retry has inherited. The retry is a new task with its own deadline. */
-export async function makeTimeAgain(attempt: Attempt, record: StepRecord): Promise<void> {
-  const leftMs = (record.state?.until ?? 0) - attempt.replay.now();
-  if (!record.attempt && leftMs > 0) await makeTime(attempt, leftMs);
+export async function extendDeadlineForRetry(attempt: Attempt, record: StepRecord): Promise<void> {
+  const remainingMs = (record.state?.until ?? 0) - attempt.replay.now();
+  if (!record.attempt && remainingMs > 0) await extendDeadline(attempt, remainingMs);
 }
 
 /** Waits until `wait.until`, but at most for `msMax`. The task may be parked meanwhile. */
@@ -51,19 +51,21 @@ export async function waitUntil(
   const until = Math.min(wait.until, now() + msMax);
 
   while (now() < until) {
-    let isOver = false;
-    const end = (): void => {
-      isOver = true;
+    let hasTimerFired = false;
+    const onTimer = (): void => {
+      hasTimerFired = true;
       attempt.wake(scope);
     };
-    const timer = setTimeout(end, Math.min(until - now(), TIMER_MS_MAX));
-    await attempt.wait(scope, wait, () => isOver || now() >= until).finally(() => clearTimeout(timer));
+    const timer = setTimeout(onTimer, Math.min(until - now(), TIMER_MS_MAX));
+    await attempt.wait(scope, wait, () => hasTimerFired || now() >= until).finally(() => clearTimeout(timer));
   }
 }
 
-export function sleep(attempt: Attempt, given: number): Promise<void> {
-  if (!Number.isFinite(given)) throw new Fatal("the duration of task.sleep() must be a finite number of milliseconds");
-  const ms = Math.max(0, Math.round(given));
+export function sleep(attempt: Attempt, durationMs: number): Promise<void> {
+  if (!Number.isFinite(durationMs)) {
+    throw new Fatal("the duration of task.sleep() must be a finite number of milliseconds");
+  }
+  const ms = Math.max(0, Math.round(durationMs));
 
   // A sleep's key leaves out its duration, which is often computed from the clock.
   return attempt.operation(
@@ -74,13 +76,13 @@ export function sleep(attempt: Attempt, given: number): Promise<void> {
       if (until === undefined) {
         until = timerStart(attempt, scope) + ms;
         // In a race, a sleep serves as a timeout, so it may extend beyond the deadline.
-        if (!(await makeTime(attempt, ms)) && !scope.path.some(({ operation }) => operation.kind === "race")) {
+        if (!(await extendDeadline(attempt, ms)) && !scope.path.some(({ operation }) => operation.kind === "race")) {
           // A replay builds this text again, so rewording it could make a parked task diverge.
           throw new Fatal(`a sleep of ${ms} ms would end after the deadline that the task's caller has set`);
         }
-        await attempt.begin(scope, { state: { until } });
+        await attempt.commitWaiting(scope, { state: { until } });
       } else if (record) {
-        await makeTimeAgain(attempt, record);
+        await extendDeadlineForRetry(attempt, record);
       }
 
       await waitUntil(attempt, scope, { until });
@@ -91,7 +93,7 @@ export function sleep(attempt: Attempt, given: number): Promise<void> {
   );
 }
 
-export async function* messages(attempt: Attempt, waits: boolean): AsyncGenerator<string, void> {
+export async function* messages(attempt: Attempt, shouldWait: boolean): AsyncGenerator<string, void> {
   const { replay, outcomes } = attempt;
   const scope = attempt.scope();
   const prefix = replay.nextKey(scope, "messages");
@@ -99,22 +101,22 @@ export async function* messages(attempt: Attempt, waits: boolean): AsyncGenerato
   for (let number = 1; ; number += 1) {
     const key = `${prefix}/${number}`;
     const recorded = replay.records.get(key);
-    if (!recorded && scope.isReplaying && !waits) return;
+    if (!recorded && scope.isReplaying && !shouldWait) return;
 
-    const outer = scope.contender;
-    const contender = outer && new Contender(outer, "message", key, outer.clock, replay.now());
+    const outer = scope.participant;
+    const participant = outer && new RaceParticipant(outer, "message", key, outer.clock, replay.now());
     try {
-      if (recorded) replay.showMessage(recorded);
-      if (recorded) contender?.restore(recorded);
+      if (recorded) replay.sendMessagePart(recorded);
+      if (recorded) participant?.restore(recorded);
       while (!replay.records.get(key)) {
-        const news = outcomes.messageNews;
-        if (await takeMessage(attempt, scope, key, contender, waits)) continue;
-        if (!waits) return;
-        await listen(attempt, scope, contender, news);
+        const seenSignals = outcomes.messageSignals;
+        if (await takeMessage(attempt, scope, key, participant, shouldWait)) continue;
+        if (!shouldWait) return;
+        await listen(attempt, scope, participant, seenSignals);
       }
     } finally {
-      contender?.leave(replay.now());
-      if (contender) attempt.changed.notify();
+      participant?.leave(replay.now());
+      if (participant) attempt.changed.notify();
     }
 
     attempt.sendOutbox();
@@ -149,7 +151,7 @@ async function takeMessage(
   attempt: Attempt,
   scope: Scope,
   key: string,
-  contender: Contender | undefined,
+  participant: RaceParticipant | undefined,
   isListener: boolean,
 ): Promise<boolean> {
   const { outcomes, messageIds } = attempt;
@@ -160,18 +162,18 @@ async function takeMessage(
 
     const next = steering.find(({ id }) => !messageIds.has(id));
     if (!next) return false;
-    if (contender) {
-      await hold(attempt, scope, contender, contender.positionOf(Date.parse(next.inserted_at)));
+    if (participant) {
+      await holdForCompetitors(attempt, scope, participant, participant.positionOf(Date.parse(next.inserted_at)));
       attempt.throwIfEnded(scope);
       if (messageIds.has(next.id)) {
         // Another listener has taken it meanwhile.
-        contender.end = undefined;
+        participant.end = undefined;
         return true;
       }
     }
 
     messageIds.add(next.id);
-    attempt.replay.takeMessage(scope, key, next.id, next.content, contender?.end?.time);
+    attempt.replay.recordMessage(scope, key, next.id, next.content, participant?.end?.time);
     return true;
   } finally {
     if (isListener) {
@@ -181,16 +183,21 @@ async function takeMessage(
   }
 }
 
-async function listen(attempt: Attempt, scope: Scope, contender: Contender | undefined, news: number): Promise<void> {
+async function listen(
+  attempt: Attempt,
+  scope: Scope,
+  participant: RaceParticipant | undefined,
+  seenSignals: number,
+): Promise<void> {
   const { listening } = attempt.replay;
-  const hasNews = (): boolean => attempt.outcomes.messageNews !== news;
+  const hasNewSignal = (): boolean => attempt.outcomes.messageSignals !== seenSignals;
 
   listening.push(scope);
-  if (contender) contender.hasNews = hasNews;
+  if (participant) participant.mayHaveEnded = hasNewSignal;
   attempt.changed.notify();
-  await attempt.changed.until(() => attempt.hasEnded || scope.isAborted || hasNews());
+  await attempt.changed.until(() => attempt.hasEnded || scope.isAborted || hasNewSignal());
 
   listening.splice(listening.indexOf(scope), 1);
-  if (contender) contender.hasNews = undefined;
+  if (participant) participant.mayHaveEnded = undefined;
   attempt.throwIfEnded(scope);
 }

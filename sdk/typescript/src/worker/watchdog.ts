@@ -75,8 +75,8 @@ export class Watchdog {
   readonly #timer: NodeJS.Timeout;
   /** Shared with the thread, so that the probe never lags behind the worker. */
   readonly #readiness = new Int32Array(new SharedArrayBuffer(4));
-  #beatAt = performance.now();
-  #beatBeforeAt = this.#beatAt;
+  #lastHeartbeatAt = performance.now();
+  #previousHeartbeatAt = this.#lastHeartbeatAt;
 
   /** Resolves once the probes are being served. */
   static async start(api: Api, probe: ProbeAddress | undefined): Promise<Watchdog> {
@@ -96,8 +96,8 @@ export class Watchdog {
     const workerData = { url: api.url, headers: api.headers, file: import.meta.url, probe, readiness: this.#readiness };
     this.#thread = new Thread(PROGRAM, { eval: true, workerData, execArgv: [] });
     this.#timer = setInterval(() => {
-      this.#beatBeforeAt = this.#beatAt;
-      this.#beatAt = performance.now();
+      this.#previousHeartbeatAt = this.#lastHeartbeatAt;
+      this.#lastHeartbeatAt = performance.now();
       this.renewKey(api);
     }, CHECK_MS / 2);
 
@@ -112,7 +112,7 @@ export class Watchdog {
 
   /** Whether the event loop has just been blocked for so long that the messages which it reads now may be outdated. */
   get wasBlocked(): boolean {
-    return performance.now() - this.#beatBeforeAt > SILENCE_MS;
+    return performance.now() - this.#previousHeartbeatAt > SILENCE_MS;
   }
 
   renewKey({ headers }: Api): void {

@@ -8,7 +8,7 @@ import type { Schema } from "../client/schema.js";
 import {
   type AnySchema,
   inputSchemaOf,
-  resolve,
+  splitTarget,
   SCHEMA_OPTIONS,
   type TaskSchemas,
   type TaskType,
@@ -25,13 +25,13 @@ import {
 } from "./consumer.js";
 import type { Middleware } from "./middleware.js";
 import { Notifier } from "./notifier.js";
-import { type Settings, settingsOf, type WorkerOptions } from "./settings.js";
+import { type WorkerSettings, settingsOf, type WorkerOptions } from "./settings.js";
 import { Signer } from "./signing.js";
 import type { WorkerTask } from "./task.js";
-import { type CapabilityOptions, declareHandlers, withTerms } from "./terms.js";
+import { type CapabilityOptions, declareHandlers, withPricing } from "./terms.js";
 import { answersOffers, asTrigger, type OfferInput } from "./triggers.js";
 import { containUncaught } from "./uncaught.js";
-import { Unwinding } from "./unwinding.js";
+import { InterruptedHandlers } from "./unwinding.js";
 import type { VoteInput } from "./votes.js";
 import { Watchdog } from "./watchdog.js";
 
@@ -63,7 +63,7 @@ function registrationOf(
   options: HandlerOptions & TaskSchemas,
   handler: AnyHandler,
 ): Registration {
-  const [capability, shared] = resolve(target);
+  const [capability, sharedType] = splitTarget(target);
   const { slots = 10, version = 0, continues = [], timeoutMs = 1, sticky = false } = options;
   if (typeof handler !== "function") {
     throw new TypeError('pass a capability and its handler, as in worker.task("support", handler)');
@@ -77,13 +77,13 @@ function registrationOf(
     throw new RangeError("`sticky` must be a boolean, or a number of milliseconds up to an hour");
   }
 
-  const { input = shared?.input, output = shared?.output, inputSchema = shared?.inputSchema } = options;
+  const { input = sharedType?.input, output = sharedType?.output, inputSchema = sharedType?.inputSchema } = options;
   const type = taskType(capability, { input, output, inputSchema });
   return {
     ...options,
     capability,
     slots,
-    handler: shared || input || output ? withType(handler, type) : handler,
+    handler: sharedType || input || output ? withType(handler, type) : handler,
     inputSchema: inputSchemaOf(type),
   };
 }
@@ -94,7 +94,7 @@ export class Worker {
   readonly #registrations = new Map<string, Registration>();
   readonly #middleware: Middleware[] = [];
   readonly #stopped = new Notifier();
-  #stops = 0;
+  #stopRequests = 0;
 
   /** By default, the worker reads `MUSTER_URL` and `MUSTER_KEY` from the environment or from `./.env`. */
   constructor(options: WorkerOptions = {}) {
@@ -132,7 +132,7 @@ export class Worker {
     const [options, handler] = rest.length === 1 ? [{}, ...rest] : rest;
     const registration = registrationOf(target, options, handler);
     warnOfUnknown("a handler", options, CAPABILITY_OPTIONS);
-    return this.add(withTerms(registration, options));
+    return this.add(withPricing(registration, options));
   }
 
   /**
@@ -189,9 +189,9 @@ export class Worker {
 
   /** @internal */
   add(registrations: Registration[]): this {
-    const taken = registrations.find(({ capability }) => this.#registrations.has(capability));
-    if (taken) {
-      throw new TypeError(`"${taken.capability}" already has a handler: register only one handler for each name`);
+    const duplicate = registrations.find(({ capability }) => this.#registrations.has(capability));
+    if (duplicate) {
+      throw new TypeError(`"${duplicate.capability}" already has a handler: register only one handler for each name`);
     }
     for (const registration of registrations) {
       this.#registrations.set(registration.capability, { ...registration, middleware: this.#middleware });
@@ -241,7 +241,7 @@ export class Worker {
    * them sooner, call `stop` again. Interrupted handlers have five seconds to clean up.
    */
   stop(): void {
-    this.#stops += 1;
+    this.#stopRequests += 1;
     this.#stopped.notify();
   }
 
@@ -261,11 +261,11 @@ export class Worker {
   }
 
   /** @internal */
-  protected settings(): Settings {
+  protected settings(): WorkerSettings {
     return settingsOf(this.#options);
   }
 
-  async #serve(say: (text: string) => void): Promise<void> {
+  async #serve(log: (text: string) => void): Promise<void> {
     if (process.env[CHECKING]) {
       throw new MusterError("A worker cannot be started during `muster-agents check`.", "checking");
     }
@@ -275,10 +275,10 @@ export class Worker {
     const { name, drainMs, probe } = this.settings();
 
     const watchdog = await Watchdog.start(api, probe);
-    const unwinding = new Unwinding();
+    const unwinding = new InterruptedHandlers();
     const consumers: Consumer[] = [];
     const onReadinessChange = (): void =>
-      watchdog.setReady(this.#stops === 0 && consumers.every(({ channel }) => channel.isReady));
+      watchdog.setReady(this.#stopRequests === 0 && consumers.every(({ channel }) => channel.isReady));
 
     try {
       const agent = await Promise.race([this.#register(api, signer), this.#untilStop(1)]);
@@ -288,13 +288,13 @@ export class Worker {
 
       const context = { api, agent, name, signer, watchdog, unwinding, onReadinessChange };
       for (const registration of this.#registrations.values()) {
-        for (let left = registration.slots; left > 0; left -= SLOTS_MAX) {
-          consumers.push(this.consumer(context, { ...registration, slots: Math.min(left, SLOTS_MAX) }));
+        for (let remainingSlots = registration.slots; remainingSlots > 0; remainingSlots -= SLOTS_MAX) {
+          consumers.push(this.consumer(context, { ...registration, slots: Math.min(remainingSlots, SLOTS_MAX) }));
         }
       }
 
       const ready = Promise.all(consumers.map(({ channel }) => channel.ready()));
-      void ready.then(() => say(`Serving ${[...this.#registrations.keys()].join(", ")} for ${api.url}`));
+      void ready.then(() => log(`Serving ${[...this.#registrations.keys()].join(", ")} for ${api.url}`));
       void this.#untilStop(1).then(onReadinessChange);
       await Promise.race([...consumers.map((consumer) => consumer.run()), this.#drainWhenStopped(consumers, drainMs)]);
     } finally {
@@ -326,7 +326,7 @@ export class Worker {
   }
 
   #untilStop(number: number): Promise<void> {
-    return this.#stopped.until(() => this.#stops >= number);
+    return this.#stopped.until(() => this.#stopRequests >= number);
   }
 
   async #drainWhenStopped(consumers: Consumer[], drainMs: number): Promise<void> {

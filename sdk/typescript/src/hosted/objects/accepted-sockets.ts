@@ -29,9 +29,9 @@ export class AcceptedSockets {
     return tag === undefined ? all : all.filter((socket) => portOf(socket).saved.tags?.includes(tag));
   }
 
-  accept(socket: WebSocket, given: string[]): void {
+  accept(socket: WebSocket, requestedTags: string[]): void {
     const port = portOf(socket);
-    const tags = [...new Set(given.map(String))];
+    const tags = [...new Set(requestedTags.map(String))];
     if (port.hasReceiver) throw new Error("This WebSocket was already accepted.");
     if (tags.length > TAGS_MAX || tags.some((tag) => tag.length > TAG_LENGTH_MAX)) {
       throw new Error(`A WebSocket can have at most ${TAGS_MAX} tags, each with at most ${TAG_LENGTH_MAX} characters.`);

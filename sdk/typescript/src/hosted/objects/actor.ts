@@ -3,11 +3,11 @@
 
 import { setMaxListeners } from "node:events";
 import type { Database } from "../sql/database.js";
-import { promised } from "../storage.js";
+import { promiseTry } from "../storage.js";
 import { AcceptedSockets } from "./accepted-sockets.js";
 import type { Alarm } from "./alarm.js";
 import type { DurableObjectId } from "./ids.js";
-import { InputGate, type Section } from "./input-gate.js";
+import { InputGate, type CriticalSection } from "./input-gate.js";
 import type { ObjectRun } from "./object-run.js";
 import { currentScope, enter, scopes } from "./scope.js";
 import { DurableObjectState } from "./state.js";
@@ -70,7 +70,7 @@ export class Actor {
   }
 
   /** Runs an event handler as soon as the input gate admits it. */
-  deliver<T>(event: (object: Handlers) => T | PromiseLike<T>, section?: Section): Promise<T> {
+  deliver<T>(event: (object: Handlers) => T | PromiseLike<T>, section?: CriticalSection): Promise<T> {
     const run = () => enter({ run: this.run, actor: this, section }, () => event(this.#object));
     return this.#track((resolve, reject) =>
       this.gate.wait(section, () => {
@@ -94,17 +94,17 @@ export class Actor {
   #track<T>(start: (resolve: (value: T) => void, reject: (reason: unknown) => void) => void): Promise<T> {
     return new Promise((resolve, reject) => {
       this.signal.throwIfAborted();
-      const ending =
+      const withCleanup =
         <V>(settle: (value: V) => void) =>
         (value: V) => {
           if (this.#rejecters.delete(fail)) this.run.leave();
           settle(value);
         };
 
-      const fail: (reason: unknown) => void = ending(reject);
+      const fail: (reason: unknown) => void = withCleanup(reject);
       this.#rejecters.add(fail);
       this.run.enter();
-      start(ending(resolve), fail);
+      start(withCleanup(resolve), fail);
     });
   }
 
@@ -118,7 +118,7 @@ export class Actor {
     );
 
     try {
-      return await this.unlessAborted(scopes.run({ run: this.run, actor: this, section }, promised<T>, work));
+      return await this.unlessAborted(scopes.run({ run: this.run, actor: this, section }, promiseTry<T>, work));
     } finally {
       clearTimeout(deadline);
       this.gate.end(section);

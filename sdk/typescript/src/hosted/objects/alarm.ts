@@ -31,10 +31,10 @@ export class Alarm {
   }
 
   async load(hasTimers: boolean): Promise<void> {
-    const found = hasTimers
+    const timers = hasTimers
       ? ((await this.#run.ask({ what: "schedules", id: ID })) as { list: TimerEntry[] })
       : undefined;
-    this.#timerAt = found?.list[0]?.at;
+    this.#timerAt = timers?.list[0]?.at;
     this.updateSoon();
   }
 
@@ -114,12 +114,14 @@ export class Alarm {
     if (at !== this.#timerAt) this.#setTimer(at, false);
   }
 
-  #setTimer(at: number | undefined, overtakes: boolean): void {
+  #setTimer(at: number | undefined, sendsBeforeCommit: boolean): void {
     this.#timerAt = at;
-    this.#run.ask(at === undefined ? { what: "cancel", id: ID } : { ...TIMER, at }, overtakes).catch(async () => {
-      this.#timerAt = NaN;
-      await this.#run.track(sleep(STORE_RETRY_MS));
-      this.updateSoon();
-    });
+    this.#run
+      .ask(at === undefined ? { what: "cancel", id: ID } : { ...TIMER, at }, sendsBeforeCommit)
+      .catch(async () => {
+        this.#timerAt = NaN;
+        await this.#run.track(sleep(STORE_RETRY_MS));
+        this.updateSoon();
+      });
   }
 }

@@ -4,7 +4,7 @@
 import { Deferred } from "../../deferred.js";
 import { decodeBytes, messageField, opaqueJson } from "../encoding.js";
 import type { Frame, ListedConnection } from "../frames.js";
-import { refusalCode, toHeaders } from "../http.js";
+import { rejectionCloseCode, toHeaders } from "../http.js";
 import { type Message, RESTART, RESTART_REASON, type Sink, TUNNEL_URL } from "../tunnels.js";
 import { serve } from "./endpoint.js";
 import { readRequest, writeResponse } from "./handshake.js";
@@ -16,7 +16,7 @@ import { ABNORMAL, portOf } from "./socket.js";
 
 const STATE_BYTES_MAX = 64 * 1024;
 
-interface Connection extends Sink {
+interface ObjectConnection extends Sink {
   /** Whether the connection can currently survive a restart of the instance. */
   isRestorable: () => boolean;
   fail?: (error: Error) => unknown;
@@ -24,27 +24,27 @@ interface Connection extends Sink {
 
 export class Connections {
   readonly #run: ObjectRun;
-  readonly #open = new Map<number, Connection>();
+  readonly #open = new Map<number, ObjectConnection>();
 
   constructor(run: ObjectRun) {
     this.#run = run;
   }
 
-  restore({ c, id, url, state }: ListedConnection): void {
+  restore({ c: connectionNumber, id, url, state }: ListedConnection): void {
     const saved = state as SavedSocket | null | undefined;
-    if (this.#open.has(c)) return;
-    if (Array.isArray(saved?.tags)) this.#couple(c, this.#run.sockets.restore(saved));
-    else if (url === TUNNEL_URL) this.#openTunnel(c, id);
-    else this.#sinkOf(c).close(RESTART, RESTART_REASON);
+    if (this.#open.has(connectionNumber)) return;
+    if (Array.isArray(saved?.tags)) this.#connectPort(connectionNumber, this.#run.sockets.restore(saved));
+    else if (url === TUNNEL_URL) this.#openTunnel(connectionNumber, id);
+    else this.#sinkOf(connectionNumber).close(RESTART, RESTART_REASON);
   }
 
-  async connect({ c, id, url, headers }: Frame<"connect">): Promise<void> {
-    this.#run.send("connection", { c });
-    if (url === TUNNEL_URL) return this.#openTunnel(c, id);
+  async connect({ c: connectionNumber, id, url, headers }: Frame<"connect">): Promise<void> {
+    this.#run.send("connection", { c: connectionNumber });
+    if (url === TUNNEL_URL) return this.#openTunnel(connectionNumber, id);
     const response = await this.#run.fetchFromClient(new Request(url, { headers: toHeaders(headers) }));
     const socket = socketOf(response);
-    if (socket) return this.#couple(c, portOf(socket));
-    this.#sinkOf(c).close(refusalCode(response.status), "Refused");
+    if (socket) return this.#connectPort(connectionNumber, portOf(socket));
+    this.#sinkOf(connectionNumber).close(rejectionCloseCode(response.status), "Refused");
     await response.body?.cancel();
   }
 
@@ -52,9 +52,9 @@ export class Connections {
     return this.#open.get(event.c)?.send(event.text ?? decodeBytes(event));
   }
 
-  async closed({ c, code, reason, error }: Frame<"closed">): Promise<void> {
-    const connection = this.#open.get(c);
-    this.#open.delete(c);
+  async closed({ c: connectionNumber, code, reason, error }: Frame<"closed">): Promise<void> {
+    const connection = this.#open.get(connectionNumber);
+    this.#open.delete(connectionNumber);
     if (error) await connection?.fail?.(new Error(error));
     await connection?.close(code, reason);
   }
@@ -63,32 +63,37 @@ export class Connections {
    * Closes the connections that cannot survive a restart. If running work is being aborted, it closes all of them, so
    * that clients recover by reconnecting.
    */
-  stop(isCutShort: boolean): void {
-    for (const [c, connection] of this.#open) {
-      if (isCutShort || !connection.isRestorable()) this.#sinkOf(c).close(RESTART, RESTART_REASON);
+  stop(isAbortingWork: boolean): void {
+    for (const [connectionNumber, connection] of this.#open) {
+      if (isAbortingWork || !connection.isRestorable()) this.#sinkOf(connectionNumber).close(RESTART, RESTART_REASON);
     }
   }
 
-  #sinkOf(c: number): Sink {
+  #sinkOf(connectionNumber: number): Sink {
     const run = this.#run;
     return {
       send: (message) =>
-        run.isAlive && run.sendFields("send", `"to":${c},${messageField(message, run.sizes.messageBytesMax)}`),
-      close: (code, reason) => run.send("close", { c, code, reason }),
+        run.isAlive &&
+        run.sendFields("send", `"to":${connectionNumber},${messageField(message, run.sizes.messageBytesMax)}`),
+      close: (code, reason) => run.send("close", { c: connectionNumber, code, reason }),
     };
   }
 
-  #openTunnel(c: number, id: string): void {
+  #openTunnel(connectionNumber: number, id: string): void {
     this.#open.set(
-      c,
+      connectionNumber,
       id === "rpc"
-        ? this.#serveCalls(c)
-        : { send: (request) => this.#handshake(c, request), close: () => undefined, isRestorable: () => true },
+        ? this.#serveCalls(connectionNumber)
+        : {
+            send: (request) => this.#handshake(connectionNumber, request),
+            close: () => undefined,
+            isRestorable: () => true,
+          },
     );
   }
 
-  #serveCalls(c: number): Connection {
-    const sink = this.#sinkOf(c);
+  #serveCalls(connectionNumber: number): ObjectConnection {
+    const sink = this.#sinkOf(connectionNumber);
     const session = serve(this.#run.deliver, (packet) => sink.send(packet));
     return {
       send(packet) {
@@ -105,13 +110,13 @@ export class Connections {
     };
   }
 
-  async #handshake(c: number, request: Message): Promise<void> {
-    const sink = this.#sinkOf(c);
+  async #handshake(connectionNumber: number, request: Message): Promise<void> {
+    const sink = this.#sinkOf(connectionNumber);
     try {
       const response = await this.#run.endpoint.upgrade(readRequest(request as string));
       const socket = socketOf(response);
       sink.send(await writeResponse(response));
-      if (socket && this.#open.has(c)) return this.#couple(c, portOf(socket));
+      if (socket && this.#open.has(connectionNumber)) return this.#connectPort(connectionNumber, portOf(socket));
       if (socket) portOf(socket).close(ABNORMAL, "");
     } catch (error) {
       sink.send(writeError(error));
@@ -121,12 +126,12 @@ export class Connections {
   }
 
   /** Connects a Muster connection to `port`, which is the client's end of a `WebSocketPair`. */
-  #couple(c: number, port: Port): void {
+  #connectPort(connectionNumber: number, port: Port): void {
     const run = this.#run;
     const hibernates = run.sockets.has(port.peer);
     const release = hibernates ? undefined : run.keepAlive();
 
-    this.#open.set(c, {
+    this.#open.set(connectionNumber, {
       send: (message) => port.send(message),
       close(code, reason) {
         release?.();
@@ -138,10 +143,13 @@ export class Connections {
 
     if (hibernates) {
       port.peer.onSave = (saved) =>
-        run.sendFields("connection", `"c":${c},"state":${opaqueJson("The attachment", saved, STATE_BYTES_MAX)}`);
+        run.sendFields(
+          "connection",
+          `"c":${connectionNumber},"state":${opaqueJson("The attachment", saved, STATE_BYTES_MAX)}`,
+        );
       port.peer.save({});
     }
 
-    port.listen(this.#sinkOf(c));
+    port.listen(this.#sinkOf(connectionNumber));
   }
 }

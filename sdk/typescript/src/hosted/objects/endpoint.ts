@@ -3,14 +3,14 @@
 
 import type { Sink } from "../tunnels.js";
 import type { Handlers } from "./actor.js";
-import { isUpgrade, observed } from "./messages.js";
+import { isUpgrade, observeBody } from "./messages.js";
 import { Session } from "./rpc/session.js";
 import { access, type Invoke, stubOf } from "./rpc/stub.js";
 import { throughInputGate } from "./scope.js";
 import { DurableObject, WorkerEntrypoint } from "./workers.js";
 
 /** Only the runtime may call these methods. */
-const RESERVED = ["alarm", "webSocketMessage", "webSocketClose", "webSocketError", "connect", "dup"];
+const RESERVED_METHODS = ["alarm", "webSocketMessage", "webSocketClose", "webSocketError", "connect", "dup"];
 
 export interface Endpoint {
   invoke: Invoke;
@@ -37,16 +37,16 @@ export async function callFetch(object: Handlers, request: Request): Promise<Res
  * Serves a request, and aborts it if its response is cancelled. An unread request body is cancelled, because it would
  * keep the RPC session open.
  */
-async function serveRequest(object: Handlers, sent: Request): Promise<Response> {
+async function serveRequest(object: Handlers, received: Request): Promise<Response> {
   const controller = new AbortController();
-  const request = new Request(sent, { signal: controller.signal, body: sent.body });
+  const request = new Request(received, { signal: controller.signal, body: received.body });
   const end = (isCancelled: boolean) => {
     if (isCancelled) controller.abort();
     if (request.body?.locked === false) request.body.cancel().catch(() => undefined);
   };
 
   try {
-    return observed(await callFetch(object, request), { end });
+    return observeBody(await callFetch(object, request), { end });
   } catch (error) {
     end(false);
     throw error;
@@ -59,7 +59,9 @@ function dispatch(object: Handlers, path: string[], args: unknown[] | undefined)
   if (!(object instanceof DurableObject || object instanceof WorkerEntrypoint)) {
     throw new TypeError("Only a class that extends DurableObject or WorkerEntrypoint can receive RPC calls.");
   }
-  if (RESERVED.includes(name)) throw new TypeError(`'${name}' is a reserved method and cannot be called over RPC.`);
+  if (RESERVED_METHODS.includes(name)) {
+    throw new TypeError(`'${name}' is a reserved method and cannot be called over RPC.`);
+  }
   return access(object, path, args);
 }
 

@@ -3,7 +3,7 @@
 
 import { Database } from "../sql/database.js";
 import { PAGE_BYTES } from "../sql/page-file.js";
-import { promised } from "../storage.js";
+import { promiseTry } from "../storage.js";
 import { Actor, type ActorOptions } from "./actor.js";
 import { fetcherOf, localEndpoint } from "./endpoint.js";
 import type { DurableObjectId } from "./ids.js";
@@ -37,7 +37,7 @@ export class Facets {
     this.#parent.signal.throwIfAborted();
     const running = this.#running.get(name);
     if (running && !running.failure && !running.actor?.signal.aborted) return running.stub;
-    const starting = promised(startup).then((options) => this.#start(facet, name, options));
+    const starting = promiseTry(startup).then((options) => this.#start(facet, name, options));
     const facet: Facet = { stub: fetcherOf(localEndpoint(async (event) => (await starting).deliver(event))) };
     starting.catch((reason: unknown) => (facet.failure = { reason }));
     this.#running.set(name, facet);

@@ -9,24 +9,24 @@ import { UpgradeResponse } from "./messages.js";
 import { disconnected } from "./rpc/session.js";
 import { portOf, WebSocketPair } from "./socket.js";
 
-type Answer = { status: number; headers: HeaderList; body: ArrayBuffer | null } | Error;
+type HandshakeResult = { status: number; headers: HeaderList; body: ArrayBuffer | null } | Error;
 
 export function openSocket({ url, method, headers }: Request, open: (receiver: Sink) => Sink): Promise<Response> {
   return new Promise((resolve, reject) => {
-    const { 0: webSocket, 1: far } = new WebSocketPair();
-    const port = portOf(far);
-    let isAnswered = false;
+    const { 0: webSocket, 1: peerSocket } = new WebSocketPair();
+    const port = portOf(peerSocket);
+    let hasResponse = false;
 
-    const answer = (given: Answer) => {
-      isAnswered = true;
-      if (given instanceof Error) return reject(given);
+    const settle = (result: HandshakeResult) => {
+      hasResponse = true;
+      if (result instanceof Error) return reject(result);
       resolve(
-        given.status === 101 ? new UpgradeResponse(null, { ...given, webSocket }) : new Response(given.body, given),
+        result.status === 101 ? new UpgradeResponse(null, { ...result, webSocket }) : new Response(result.body, result),
       );
     };
 
     const tunnel = open({
-      send: (message) => (isAnswered ? port.send(message) : answer(deserialize(message as string) as Answer)),
+      send: (message) => (hasResponse ? port.send(message) : settle(deserialize(message as string) as HandshakeResult)),
       close(code, reason) {
         reject(disconnected(code, reason));
         port.close(code, reason);

@@ -69,8 +69,8 @@ export function parseId(className: string, text: string): DurableObjectId {
  * the id.
  */
 export function instanceName(id: DurableObjectId): string {
-  const own = nameIn(id.toString());
-  const name = own && !/^#|\p{Cc}/u.test(own) ? own : `#${id.toString()}`;
+  const embeddedName = nameIn(id.toString());
+  const name = embeddedName && !/^#|\p{Cc}/u.test(embeddedName) ? embeddedName : `#${id.toString()}`;
   if (Buffer.byteLength(name) > NAME_BYTES_MAX) {
     throw new RangeError(`The name of a Durable Object can have at most ${NAME_BYTES_MAX} bytes.`);
   }

@@ -11,31 +11,31 @@
 const TICKS_MAX = 64;
 
 /** A critical section, which is one call of `blockConcurrencyWhile`. */
-export interface Section {
-  parent: Section | undefined;
+export interface CriticalSection {
+  parent: CriticalSection | undefined;
 }
 
-interface Waiting {
-  section: Section | undefined;
+interface GateEntry {
+  section: CriticalSection | undefined;
   run: () => void;
 }
 
 export class InputGate {
   /** The open sections, innermost last. */
-  #sections: Section[] = [];
-  readonly #waitingSections: Waiting[] = [];
-  readonly #waitingEvents: Waiting[] = [];
-  #closures = 0;
+  #sections: CriticalSection[] = [];
+  readonly #waitingSections: GateEntry[] = [];
+  readonly #waitingEvents: GateEntry[] = [];
+  #closeCount = 0;
   /** How many ticks are scheduled and have not run yet. */
-  #ticks = 0;
+  #scheduledTicks = 0;
 
-  wait(section: Section | undefined, run: () => void): void {
+  wait(section: CriticalSection | undefined, run: () => void): void {
     this.#waitingEvents.push({ section, run });
     this.#scheduleTicks();
   }
 
   /** Resolves when the section has been entered. Sections take priority over waiting events. */
-  begin(section: Section): Promise<void> {
+  begin(section: CriticalSection): Promise<void> {
     return new Promise((resolve) => {
       const run = () => {
         this.#sections.push(section);
@@ -46,41 +46,41 @@ export class InputGate {
     });
   }
 
-  end(section: Section): void {
+  end(section: CriticalSection): void {
     this.#sections = this.#sections.filter((other) => other !== section);
     this.#scheduleTicks();
   }
 
   /** Admits nothing until the returned function is called. */
   close(): () => void {
-    this.#closures += 1;
+    this.#closeCount += 1;
     return () => {
-      this.#closures -= 1;
+      this.#closeCount -= 1;
       this.#scheduleTicks();
     };
   }
 
-  admits(section: Section | undefined): boolean {
+  admits(section: CriticalSection | undefined): boolean {
     while (section && !this.#sections.includes(section)) section = section.parent;
     return section === this.#sections.at(-1);
   }
 
   #scheduleTicks(): void {
     const waitingCount = this.#waitingSections.length + this.#waitingEvents.length;
-    while (this.#ticks < Math.min(waitingCount, TICKS_MAX)) {
+    while (this.#scheduledTicks < Math.min(waitingCount, TICKS_MAX)) {
       setImmediate(this.#next);
-      this.#ticks += 1;
+      this.#scheduledTicks += 1;
     }
   }
 
   readonly #next = (): void => {
-    this.#ticks -= 1;
-    if (this.#closures > 0) return;
+    this.#scheduledTicks -= 1;
+    if (this.#closeCount > 0) return;
     for (const queue of [this.#waitingSections, this.#waitingEvents]) {
-      const place = queue.findIndex(({ section }) => this.admits(section));
-      if (place < 0) continue;
+      const index = queue.findIndex(({ section }) => this.admits(section));
+      if (index < 0) continue;
 
-      const entry = place === 0 ? queue.shift() : queue.splice(place, 1)[0];
+      const entry = index === 0 ? queue.shift() : queue.splice(index, 1)[0];
       entry?.run();
       return this.#scheduleTicks();
     }

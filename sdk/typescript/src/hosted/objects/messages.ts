@@ -49,18 +49,18 @@ class StreamRequest extends NodeRequest {
 
 export function headersOf({ rawHeaders }: IncomingMessage): Headers {
   const headers = new Headers();
-  for (let at = 0; at < rawHeaders.length; at += 2) headers.append(rawHeaders[at]!, rawHeaders[at + 1]!);
+  for (let index = 0; index < rawHeaders.length; index += 2) headers.append(rawHeaders[index]!, rawHeaders[index + 1]!);
   return headers;
 }
 
 function upgrade({ url, headers }: Request): Promise<Response> {
-  const { 0: webSocket, 1: far } = new WebSocketPair();
-  const own = [...headers].filter(([name]) => !/^(host|connection|upgrade|sec-websocket-.*)$/.test(name));
+  const { 0: webSocket, 1: peerSocket } = new WebSocketPair();
+  const forwardedHeaders = [...headers].filter(([name]) => !/^(host|connection|upgrade|sec-websocket-.*)$/.test(name));
   const socket = dial(
-    portOf(far),
+    portOf(peerSocket),
     url,
     headers.get("sec-websocket-protocol")?.split(/\s*,\s*/),
-    Object.fromEntries(own),
+    Object.fromEntries(forwardedHeaders),
   );
 
   return new Promise((resolve, reject) => {
@@ -82,13 +82,13 @@ function upgrade({ url, headers }: Request): Promise<Response> {
   });
 }
 
-interface Observer {
+interface BodyObserver {
   read?: <T>(reading: Promise<T>) => Promise<T>;
   end?: (isCancelled: boolean) => void;
 }
 
 /** Returns a copy of the response that calls the observer when its body is read and when it ends. */
-export function observed(response: Response, { read = (reading) => reading, end }: Observer): Response {
+export function observeBody(response: Response, { read = (reading) => reading, end }: BodyObserver): Response {
   const reader = (response.body as ReadableStream<Uint8Array> | null)?.getReader();
   if (!reader) {
     end?.(false);
@@ -134,20 +134,20 @@ async function fetchThroughGates(input: Request | string | URL, init?: RequestIn
     return isUpgrade(request) ? upgrade(request) : nodeFetch(request, init?.signal ? { signal: init.signal } : {});
   };
   const response = await throughInputGate(Promise.resolve(run?.sync()).then(send));
-  return actor ? observed(response, { read: throughInputGate }) : response;
+  return actor ? observeBody(response, { read: throughInputGate }) : response;
 }
 
 export function installMessages(): void {
-  for (const [Own, Base] of [
+  for (const [Subclass, Base] of [
     [StreamRequest, NodeRequest],
     [UpgradeResponse, NodeResponse],
   ] as const) {
     // Node's own functions return objects of the base class.
     function hasInstance(this: unknown, value: unknown): boolean {
-      return Function.prototype[Symbol.hasInstance].call(this === Own ? Base : this, value);
+      return Function.prototype[Symbol.hasInstance].call(this === Subclass ? Base : this, value);
     }
 
-    Object.defineProperties(Own, { [Symbol.hasInstance]: { value: hasInstance }, name: { value: Base.name } });
+    Object.defineProperties(Subclass, { [Symbol.hasInstance]: { value: hasInstance }, name: { value: Base.name } });
     for (const name of ["arrayBuffer", "blob", "formData", "json", "text"]) {
       const read = Reflect.get(Base.prototype, name) as () => Promise<unknown>;
       Reflect.set(Base.prototype, name, function (this: unknown) {

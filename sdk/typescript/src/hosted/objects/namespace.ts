@@ -62,22 +62,23 @@ export class DurableObjectNamespace {
 
     const name = instanceName(this.idFromString(id.toString()));
     const endpoint: Endpoint = {
-      invoke: (path, args) => (this.#own(name) ?? this.#session(name)).invoke(path, args),
+      invoke: (path, args) => (this.#localEndpoint(name) ?? this.#session(name)).invoke(path, args),
       upgrade: (request) =>
-        this.#own(name)?.upgrade(request) ?? openSocket(request, (receiver) => this.#open(name, "socket", receiver)),
+        this.#localEndpoint(name)?.upgrade(request) ??
+        openSocket(request, (receiver) => this.#openTunnel(name, "socket", receiver)),
     };
 
     return fetcherOf(endpoint, { id, name: id.name });
   }
 
   /** Returns a local endpoint if the calling code runs in the instance with this name. */
-  #own(name: string): Endpoint | undefined {
+  #localEndpoint(name: string): Endpoint | undefined {
     const { run } = currentScope();
     run?.signal.throwIfAborted();
     return run?.className === this.#class && run.name === name ? run.endpoint : undefined;
   }
 
-  #open(name: string, id: "rpc" | "socket", receiver: Sink): Sink {
+  #openTunnel(name: string, id: "rpc" | "socket", receiver: Sink): Sink {
     return throughOutputGate(this.#tunnels().open({ class: this.#class, name, id }, receiver), currentScope().run);
   }
 
@@ -99,7 +100,7 @@ export class DurableObjectNamespace {
       tunnel.close(code, reason);
     };
 
-    const tunnel: Sink = this.#open(name, "rpc", { send: (packet) => session.receive(packet as string), close });
+    const tunnel: Sink = this.#openTunnel(name, "rpc", { send: (packet) => session.receive(packet as string), close });
     const linger = setTimeout(() => session.isIdle && close(1000, ""), LINGER_MS);
     session.onIdle = () => linger.refresh();
     sessions.set(name, session);

@@ -31,18 +31,18 @@ function sinkOf(socket: NetworkSocket): Sink {
   };
 }
 
-export function couple(port: Port, socket: NetworkSocket): void {
+export function connectPort(port: Port, socket: NetworkSocket): void {
   const sink = throughOutputGate(sinkOf(socket), currentScope().run);
   port.listen(sink);
-  const pings = setInterval(() => socket.readyState === socket.OPEN && socket.ping(), PING_EVERY_MS);
+  const pingTimer = setInterval(() => socket.readyState === socket.OPEN && socket.ping(), PING_EVERY_MS);
 
   socket.on("message", (data: Buffer, isBinary) => {
     try {
-      const taken = port.send(isBinary ? new Uint8Array(data).buffer : data.toString());
+      const backpressure = port.send(isBinary ? new Uint8Array(data).buffer : data.toString());
       // Bun's sockets cannot pause.
-      if (!(taken instanceof Promise) || process.versions.bun) return;
+      if (!(backpressure instanceof Promise) || process.versions.bun) return;
       socket.pause();
-      void taken.then(() => socket.resume());
+      void backpressure.then(() => socket.resume());
     } catch {
       socket.close(1009, "the message is too large");
     }
@@ -51,7 +51,7 @@ export function couple(port: Port, socket: NetworkSocket): void {
   // An error is always followed by a close event, which is handled below.
   socket.on("error", () => undefined);
   socket.on("close", (code, reason) => {
-    clearInterval(pings);
+    clearInterval(pingTimer);
     port.close(code, reason.toString());
     sink.close(code, "");
   });
@@ -64,6 +64,6 @@ export function dial(
   headers: Record<string, string> = {},
 ): NetworkSocket {
   const socket = new NetworkSocket(url, protocols, { headers });
-  couple(port, socket);
+  connectPort(port, socket);
   return socket;
 }

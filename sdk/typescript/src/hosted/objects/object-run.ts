@@ -5,7 +5,7 @@ import { setMaxListeners } from "node:events";
 import type { Frame, InstanceEvent, ListedConnection } from "../frames.js";
 import { requestOf, respond } from "../http.js";
 import type { Reply } from "../reply.js";
-import { Run, type Services, SLEEP_AFTER_MS } from "../run.js";
+import { InstanceRun, type HostServices, SLEEP_AFTER_MS } from "../run.js";
 import { AcceptedSockets } from "./accepted-sockets.js";
 import { Actor, type ObjectClass } from "./actor.js";
 import { Alarm } from "./alarm.js";
@@ -28,7 +28,7 @@ export interface ObjectOptions {
   sleepAfterMs: number | undefined;
 }
 
-export class ObjectRun extends Run {
+export class ObjectRun extends InstanceRun {
   readonly sockets = new AcceptedSockets(() => this.actor);
   readonly deliver: Deliver = (event) => this.actor.deliver(event);
   readonly endpoint = localEndpoint(this.deliver);
@@ -37,11 +37,11 @@ export class ObjectRun extends Run {
   readonly #connections = new Connections(this);
   readonly #alarm = new Alarm(this);
   #actor: Actor | undefined;
-  #background = 0;
+  #backgroundCount = 0;
   /** The events up to this number no longer count against Muster's limit on an instance's concurrent events. */
-  #unslotted = 0;
+  #lastReleasedEvent = 0;
 
-  constructor(services: Services, options: ObjectOptions, start: Frame<"start">) {
+  constructor(services: HostServices, options: ObjectOptions, start: Frame<"start">) {
     super(services, start, "object");
     this.#options = options;
     setMaxListeners(0, this.signal);
@@ -64,13 +64,13 @@ export class ObjectRun extends Run {
       path: "",
       alarm: this.#alarm,
       sockets: this.sockets,
-      onAbort: () => this.#undoTick(),
+      onAbort: () => this.#discardUnsentWrites(),
     });
 
     return this.#actor;
   }
 
-  #undoTick(): void {
+  #discardUnsentWrites(): void {
     if (this.hasEnded) return;
     this.discardUnsentChanges();
     this.#alarm.updateSoon();
@@ -78,8 +78,8 @@ export class ObjectRun extends Run {
 
   /** Keeps the instance in memory for longer. The caller must call the returned function exactly once. */
   delaySleep(): () => void {
-    this.#background += 1;
-    return () => void (this.#background -= 1);
+    this.#backgroundCount += 1;
+    return () => void (this.#backgroundCount -= 1);
   }
 
   fetchFromClient(request: Request): Promise<Response> {
@@ -93,16 +93,16 @@ export class ObjectRun extends Run {
    * events. A Durable Object may have any number of waiting handlers, and they may be waiting for the next event.
    */
   override checkIdle(now: number): void {
-    for (const [n, reply] of this.replies) {
-      if (n <= this.#unslotted) continue;
-      this.#unslotted = n;
+    for (const [eventNumber, reply] of this.replies) {
+      if (eventNumber <= this.#lastReleasedEvent) continue;
+      this.#lastReleasedEvent = eventNumber;
       reply.part({});
     }
     super.checkIdle(now);
   }
 
   protected get sleepAfterMs(): number {
-    return this.#background > 0 ? BACKGROUND_MS_MAX : (this.#options.sleepAfterMs ?? SLEEP_AFTER_MS);
+    return this.#backgroundCount > 0 ? BACKGROUND_MS_MAX : (this.#options.sleepAfterMs ?? SLEEP_AFTER_MS);
   }
 
   protected restore(connections: ListedConnection[]): void {
@@ -114,7 +114,7 @@ export class ObjectRun extends Run {
   }
 
   protected handle(event: InstanceEvent): void {
-    void this.answer(event, (reply) => this.#handle(event, reply));
+    void this.replyTo(event, (reply) => this.#handle(event, reply));
   }
 
   #handle(event: InstanceEvent, reply: Reply): unknown {
@@ -134,8 +134,8 @@ export class ObjectRun extends Run {
     }
   }
 
-  protected override beforeStopped(isCutShort: boolean): void {
-    this.#connections.stop(isCutShort || this.#background > 0);
+  protected override beforeStopped(isAbortingWork: boolean): void {
+    this.#connections.stop(isAbortingWork || this.#backgroundCount > 0);
   }
 
   protected onEnded(message: string): void {

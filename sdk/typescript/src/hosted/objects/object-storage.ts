@@ -1,6 +1,6 @@
 // The parts of `ctx.storage` that only a Durable Object has: the alarm and asynchronous transactions.
 
-import { promised, Storage } from "../storage.js";
+import { promiseTry, Storage } from "../storage.js";
 import type { Actor } from "./actor.js";
 import { behaviour } from "./behaviour.js";
 import type { Facets } from "./facets.js";
@@ -51,12 +51,12 @@ export class ObjectStorage extends Storage {
 
   /** Also deletes the facets. */
   override deleteAll(): Promise<void> {
-    return promised(() => {
+    return promiseTry(() => {
       const { alarm } = this.#actor.options;
-      const keptAlarm = behaviour.deleteAllDeletesAlarm ? undefined : alarm?.get();
+      const preservedAlarm = behaviour.deleteAllDeletesAlarm ? undefined : alarm?.get();
       this.#actor.database.clear();
       this.#facets.deleteAll();
-      if (keptAlarm) alarm?.set(keptAlarm);
+      if (preservedAlarm) alarm?.set(preservedAlarm);
       else alarm?.delete();
     });
   }
@@ -70,11 +70,11 @@ export class ObjectStorage extends Storage {
   }
 
   getAlarm(): Promise<number | null> {
-    return promised(() => this.#actor.options.alarm?.get() ?? null);
+    return promiseTry(() => this.#actor.options.alarm?.get() ?? null);
   }
 
   setAlarm(time: number | Date): Promise<void> {
-    return promised(() => {
+    return promiseTry(() => {
       const { options, signal } = this.#actor;
       signal.throwIfAborted();
       if (!options.alarm) {
@@ -90,7 +90,7 @@ export class ObjectStorage extends Storage {
   }
 
   deleteAlarm(): Promise<void> {
-    return promised(() => {
+    return promiseTry(() => {
       this.#actor.signal.throwIfAborted();
       this.#actor.options.alarm?.delete();
     });

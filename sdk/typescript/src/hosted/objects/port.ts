@@ -19,7 +19,7 @@ export class Port implements Sink {
   hasSentClose = false;
   #receiver: Sink | undefined;
   /** The events that arrived before a receiver was set. */
-  readonly #early: ((receiver: Sink) => unknown)[] = [];
+  readonly #bufferedEvents: ((receiver: Sink) => unknown)[] = [];
 
   constructor(peer?: Port) {
     this.peer = peer ?? new Port(this);
@@ -37,7 +37,7 @@ export class Port implements Sink {
       );
     }
     this.#receiver = receiver;
-    for (const event of this.#early.splice(0)) event(receiver);
+    for (const event of this.#bufferedEvents.splice(0)) event(receiver);
   }
 
   send(message: Message): unknown {
@@ -58,7 +58,7 @@ export class Port implements Sink {
 
   #receive(event: (receiver: Sink) => unknown): unknown {
     if (this.#receiver) return event(this.#receiver);
-    this.#early.push(event);
+    this.#bufferedEvents.push(event);
     return undefined;
   }
 }

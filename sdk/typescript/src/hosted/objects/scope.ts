@@ -5,26 +5,26 @@
 import { AsyncLocalStorage } from "node:async_hooks";
 import { RESTART, RESTART_REASON, type Sink } from "../tunnels.js";
 import type { Actor } from "./actor.js";
-import type { Section } from "./input-gate.js";
+import type { CriticalSection } from "./input-gate.js";
 import type { ObjectRun } from "./object-run.js";
 
 /** `actor` is absent in the project's default export. `run` is also absent for a request to the host's own port. */
-export interface Scope {
+export interface ObjectContext {
   run?: ObjectRun;
   actor?: Actor;
-  section?: Section | undefined;
+  section?: CriticalSection | undefined;
 }
 
-export const scopes = new AsyncLocalStorage<Scope>();
-export const currentScope = (): Scope => scopes.getStore() ?? {};
+export const scopes = new AsyncLocalStorage<ObjectContext>();
+export const currentScope = (): ObjectContext => scopes.getStore() ?? {};
 
 /** An event must not inherit the program's own AsyncLocalStorage values from the code that caused it. */
 const withoutContext = AsyncLocalStorage.snapshot();
 
-export const enter = <T>(scope: Scope, work: () => T): T => withoutContext(() => scopes.run(scope, work));
+export const enter = <T>(scope: ObjectContext, work: () => T): T => withoutContext(() => scopes.run(scope, work));
 
 /** Runs `work` as a new event. */
-export function deliver<T>(scope: Scope, work: () => T | PromiseLike<T>): Promise<T> {
+export function deliver<T>(scope: ObjectContext, work: () => T | PromiseLike<T>): Promise<T> {
   return scope.actor?.deliver(work, scope.section) ?? Promise.resolve().then(() => enter(scope, work));
 }
 
@@ -49,15 +49,15 @@ export function withGateClosed<T>(work: Promise<T>): Promise<T> {
 export function throughOutputGate(sink: Sink, run: ObjectRun | undefined): Sink {
   if (!run) return sink;
   const abort = () => sink.close(RESTART, RESTART_REASON);
-  let last: Promise<unknown> | undefined;
+  let lastOutput: Promise<unknown> | undefined;
 
   const inOrder = (output: () => unknown): unknown => {
     const stored = run.sync();
-    if (!stored && !last) return output();
+    if (!stored && !lastOutput) return output();
 
-    const sent = Promise.all([last, stored]).then(output).catch(abort);
-    last = sent;
-    return sent.then(() => last === sent && (last = undefined));
+    const sent = Promise.all([lastOutput, stored]).then(output).catch(abort);
+    lastOutput = sent;
+    return sent.then(() => lastOutput === sent && (lastOutput = undefined));
   };
 
   run.signal.addEventListener("abort", abort);

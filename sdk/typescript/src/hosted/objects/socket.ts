@@ -7,7 +7,7 @@ import { RESTART, RESTART_REASON } from "../tunnels.js";
 import { behaviour } from "./behaviour.js";
 import { dial } from "./network-socket.js";
 import { Port } from "./port.js";
-import { currentScope, deliver, type Scope } from "./scope.js";
+import { currentScope, deliver, type ObjectContext } from "./scope.js";
 
 /** Twice Cloudflare's limit, because the text encoding is larger than Cloudflare's binary one. */
 const ATTACHMENT_BYTES_MAX = 32 * 1024;
@@ -67,8 +67,8 @@ export class WebSocket extends EventTarget {
 
   get readyState(): number {
     const port = portOf(this);
-    const closes = Number(port.hasSentClose) + Number(port.hasReceiver && port.peer.hasSentClose);
-    return closes === 0 && this.#isConnecting ? 0 : 1 + closes;
+    const closedSides = Number(port.hasSentClose) + Number(port.hasReceiver && port.peer.hasSentClose);
+    return closedSides === 0 && this.#isConnecting ? 0 : 1 + closedSides;
   }
 
   /**
@@ -152,7 +152,7 @@ export class WebSocket extends EventTarget {
     return attachment === undefined ? null : deserializeData(attachment);
   }
 
-  #emit(scope: Scope, event: Event, before?: () => unknown): Promise<void> {
+  #emit(scope: ObjectContext, event: Event, before?: () => unknown): Promise<void> {
     const dispatch = () => {
       before?.();
       this.dispatchEvent(event);

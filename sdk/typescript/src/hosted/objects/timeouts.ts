@@ -10,7 +10,7 @@ import { currentScope } from "./scope.js";
 type Callback = (...args: unknown[]) => void;
 
 /** The function that stops each timer of a Durable Object, by the timer's id. */
-const stops = new Map<number, () => void>();
+const stopById = new Map<number, () => void>();
 
 function start(repeats: boolean, callback: Callback, ms: number | undefined, args: unknown[]): NodeJS.Timeout {
   const set = repeats ? timers.setInterval : timers.setTimeout;
@@ -18,7 +18,7 @@ function start(repeats: boolean, callback: Callback, ms: number | undefined, arg
   if (!actor) return set(callback, ms, ...args);
 
   const fire = AsyncResource.bind(() => {
-    if (!stops.has(number)) return;
+    if (!stopById.has(timerId)) return;
     if (!repeats) stop();
     try {
       callback(...args);
@@ -28,22 +28,22 @@ function start(repeats: boolean, callback: Callback, ms: number | undefined, arg
   });
 
   const timer = set(() => actor.gate.wait(section, fire), ms);
-  const number = Number(timer);
+  const timerId = Number(timer);
   const release = actor.run.delaySleep();
 
   const stop = () => {
     timers.clearTimeout(timer);
-    stops.delete(number);
+    stopById.delete(timerId);
     actor.signal.removeEventListener("abort", stop);
     release();
   };
 
-  stops.set(number, stop);
+  stopById.set(timerId, stop);
   actor.signal.addEventListener("abort", stop);
   if (actor.signal.aborted) stop();
 
   // Programs written for Cloudflare expect a timer to be a number.
-  return Object.assign(timer, { toJSON: () => number });
+  return Object.assign(timer, { toJSON: () => timerId });
 }
 
 export const setTimeout = (callback: Callback, ms?: number, ...args: unknown[]): NodeJS.Timeout =>
@@ -53,7 +53,7 @@ export const setInterval = (callback: Callback, ms?: number, ...args: unknown[])
   start(true, callback, ms, args);
 
 export function clearTimeout(timer?: NodeJS.Timeout | number): void {
-  stops.get(Number(timer))?.();
+  stopById.get(Number(timer))?.();
   timers.clearTimeout(timer);
 }
 

@@ -1,6 +1,6 @@
 // Implements the module `cloudflare:workers`.
 
-import { scopes as agentScopes } from "../context.js";
+import { eventContexts as agentScopes } from "../context.js";
 import { waitUntil as waitInProject } from "./scope.js";
 
 export { RpcPromise, RpcPromise as RpcProperty, RpcStub, RpcTarget, ServiceStub } from "./rpc/stub.js";

@@ -15,11 +15,11 @@ const NEVER_SERVED = ["/.assetsignore", "/_headers", "/_redirects", ".env*", ".d
 /** Finds the assets folder. For a Vite project, that is the output of its last build. */
 function findFolder({ folder, assets }: Config): string | undefined {
   const pointer = path.join(folder, ".wrangler/deploy/config.json");
-  const built =
+  const builtConfig =
     existsSync(pointer) &&
     path.resolve(path.dirname(pointer), (JSON.parse(readText(pointer)) as { configPath: string }).configPath);
-  if (built && existsSync(built)) {
-    const { folder: output, assets: { directory } = {} } = readConfig(built);
+  if (builtConfig && existsSync(builtConfig)) {
+    const { folder: output, assets: { directory } = {} } = readConfig(builtConfig);
     if (directory) return path.resolve(output, directory);
   }
 
@@ -75,7 +75,7 @@ export class Assets {
   }
 
   /** Whether the request is for a static file, and not for the project's default export. */
-  takes(request: Request): boolean {
+  handles(request: Request): boolean {
     const { run_worker_first: workerFirst, not_found_handling: notFound = "none" } = this.#config;
     const pathname = decodedPath(request);
     if (workerFirst === true || pathname === undefined || this.#folder === undefined) return false;

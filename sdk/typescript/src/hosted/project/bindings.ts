@@ -8,7 +8,7 @@ import { isPlain } from "../clone.js";
 import { env } from "../objects/workers.js";
 import { type Config, readSecrets } from "./config.js";
 
-const OWN_FILE = "muster.bindings.mjs";
+const USER_BINDINGS_FILE = "muster.bindings.mjs";
 /** The entries of these configuration sections have a `name` field. Other sections use `binding`. */
 const KINDS_WITH_NAME = ["durable_objects", "send_email", "ratelimits", "unsafe", "logfwdr"];
 
@@ -67,9 +67,9 @@ export function addVariables(config: Config, environment: string | undefined): v
  * Adds the user's bindings. Their file's default export is an object of bindings, or a function of `env` that returns
  * one.
  */
-export async function addOwnBindings(config: Config, given: string | undefined): Promise<void> {
-  const file = given ?? path.join(config.folder, OWN_FILE);
-  if (given === undefined && !existsSync(file)) return;
+export async function addUserBindings(config: Config, customFile: string | undefined): Promise<void> {
+  const file = customFile ?? path.join(config.folder, USER_BINDINGS_FILE);
+  if (customFile === undefined && !existsSync(file)) return;
   const { default: exported } = (await import(pathToFileURL(file).href)) as {
     default?: object | ((env: object) => unknown);
   };
@@ -91,7 +91,7 @@ const isEmpty = (section: unknown): boolean =>
 
 /** A binding whose every method throws. Code that only passes the binding on still works. */
 function unavailable(problem: string): object {
-  const refuse = () => {
+  const throwError = () => {
     throw new Error(problem);
   };
 
@@ -101,7 +101,7 @@ function unavailable(problem: string): object {
       get: (target, name): unknown =>
         typeof name === "symbol" || name in target || name === "then" || name === "toJSON"
           ? Reflect.get(target, name)
-          : refuse,
+          : throwError,
     },
   );
 }
@@ -117,7 +117,7 @@ export function reportMissing(config: Config): void {
     for (const name of names) {
       if (env[name] !== undefined && typeof env[name] !== "string") continue;
       const problem =
-        `Muster cannot provide the binding ${name} (${kind}). Supply your own implementation in ${OWN_FILE}: ` +
+        `Muster cannot provide the binding ${name} (${kind}). Supply your own implementation in ${USER_BINDINGS_FILE}: ` +
         `export default { ${name}: … }`;
       warn(problem);
       env[name] = unavailable(problem);

@@ -37,14 +37,14 @@ async function loadAs(type: string | undefined, file: string): Promise<OnLoadRes
 }
 
 function addModules(plugin: PluginBuild, config: Config): void {
-  const own: Record<string, string> = {
+  const ownModules: Record<string, string> = {
     ...PLATFORM_MODULES,
     "muster-agents": "../index.js",
     "muster-agents/client": "../client/index.js",
   };
 
   plugin.onResolve({ filter: /^(cloudflare:|muster-agents)/ }, ({ path: name }) =>
-    own[name] ? { path: ownUrl(own[name]), external: true } : undefined,
+    ownModules[name] ? { path: ownUrl(ownModules[name]), external: true } : undefined,
   );
   plugin.onResolve({ filter: /^(node:|file:|[a-z_0-9]+(\/[a-z]+)?$)/ }, ({ path: name }) =>
     isBuiltin(name) || name.includes(":") ? { external: true } : undefined,

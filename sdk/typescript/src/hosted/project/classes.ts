@@ -1,6 +1,6 @@
 // Determines a Cloudflare project's Durable Object classes, and the names under which Muster stores their instances.
 
-import { kebab } from "../names.js";
+import { toKebabCase } from "../names.js";
 import type { Config } from "./config.js";
 
 /** The bindings to the project's own classes. */
@@ -14,8 +14,8 @@ export function ownBindings({ name, durable_objects: objects }: Config): { name:
  */
 export function storedClasses(config: Config): Map<string, string> {
   const classes = new Map<string, string>();
-  const add = (name: string) => classes.set(name, classes.get(name) ?? kebab(name));
-  const rename = (from: string, to: string) => classes.set(to, classes.get(from) ?? kebab(from)).delete(from);
+  const add = (name: string) => classes.set(name, classes.get(name) ?? toKebabCase(name));
+  const rename = (from: string, to: string) => classes.set(to, classes.get(from) ?? toKebabCase(from)).delete(from);
 
   for (const migration of config.migrations ?? []) {
     migration.deleted_classes?.forEach((name) => classes.delete(name));
@@ -37,7 +37,7 @@ export function storedClasses(config: Config): Map<string, string> {
  * Returns the error text for a class that is not exported. It suggests an export that differs only in case or
  * separators.
  */
-export function notExported(main: string, name: string, exported: string[]): string {
+export function notExportedMessage(main: string, name: string, exported: string[]): string {
   const letters = (text: string) => text.toLowerCase().replaceAll(/[-_\s]/g, "");
   const similar = exported.find((other) => other !== name && letters(other) === letters(name));
   const hint = similar === undefined ? "" : `; it exports ${similar}`;

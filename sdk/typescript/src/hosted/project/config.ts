@@ -10,9 +10,9 @@ import { readText } from "../../client/env-file.js";
 import { isPlain } from "../clone.js";
 import { errorText } from "../encoding.js";
 
-const NAMES = ["wrangler.json", "wrangler.jsonc", "wrangler.toml"];
+const CONFIG_FILE_NAMES = ["wrangler.json", "wrangler.jsonc", "wrangler.toml"];
 /** The keys that a named environment inherits from the top level. It must repeat the variables and bindings. */
-const INHERITED = [
+const INHERITED_KEYS = [
   "main",
   "build",
   "assets",
@@ -27,12 +27,12 @@ const INHERITED = [
   "compatibility_flags",
 ];
 
-type Rule = [expected: string, fits: (value: unknown) => boolean];
+type ValueRule = [expected: string, fits: (value: unknown) => boolean];
 
-const TEXT: Rule = ["a string", (value) => typeof value === "string"];
-const oneOf = (...values: unknown[]): Rule => [`one of ${values.join(", ")}`, (value) => values.includes(value)];
+const TEXT: ValueRule = ["a string", (value) => typeof value === "string"];
+const oneOf = (...values: unknown[]): ValueRule => [`one of ${values.join(", ")}`, (value) => values.includes(value)];
 const isPatterns = (value: unknown) => Array.isArray(value) && value.every((pattern) => /^!?\//.test(String(pattern)));
-const ASSET_KEYS = new Map<string, Rule>([
+const ASSET_KEYS = new Map<string, ValueRule>([
   ["directory", TEXT],
   ["binding", TEXT],
   ["html_handling", oneOf("auto-trailing-slash", "force-trailing-slash", "drop-trailing-slash", "none")],
@@ -86,7 +86,7 @@ export interface Config {
   compatibility_flags?: string[];
 }
 
-export const findConfig = (): string | undefined => NAMES.find((name) => existsSync(name));
+export const findConfig = (): string | undefined => CONFIG_FILE_NAMES.find((name) => existsSync(name));
 
 function parse(file: string): unknown {
   const text = readText(file);
@@ -102,13 +102,17 @@ function parse(file: string): unknown {
   return parsed;
 }
 
-function select(all: Record<string, unknown>, environment: string | undefined): Record<string, unknown> {
+function selectEnvironment(all: Record<string, unknown>, environment: string | undefined): Record<string, unknown> {
   const { env, ...top } = all;
   if (environment === undefined) return top;
   const chosen = isPlain(env) && env[environment];
   if (!isPlain(chosen)) throw new Error(`the configuration has no environment ${environment}`);
   const name = `${typeof top.name === "string" ? top.name : "worker"}-${environment}`;
-  return { ...Object.fromEntries(Object.entries(top).filter(([key]) => INHERITED.includes(key))), name, ...chosen };
+  return {
+    ...Object.fromEntries(Object.entries(top).filter(([key]) => INHERITED_KEYS.includes(key))),
+    name,
+    ...chosen,
+  };
 }
 
 function checkList(key: string, list: unknown, fields: string[]): void {
@@ -131,7 +135,7 @@ export function readConfig(file: string, environment?: string): Config {
   try {
     const all = parse(file);
     if (!isPlain(all)) throw new Error("the configuration must be an object");
-    const config = { ...select(all, environment), folder: path.resolve(path.dirname(file)) } as Config;
+    const config = { ...selectEnvironment(all, environment), folder: path.resolve(path.dirname(file)) } as Config;
     if (typeof config.main !== "string") throw new Error('"main" must be the path of the entry point');
 
     checkList("durable_objects.bindings", config.durable_objects?.bindings, ["name", "class_name"]);
@@ -172,8 +176,11 @@ export function readSecrets(folder: string, environment: string | undefined): Re
 export function hasBehaviour(
   { compatibility_date: date, compatibility_flags: flags = [] }: Config,
   since: string,
-  on: string,
-  off: string,
+  enableFlag: string,
+  disableFlag: string,
 ): boolean {
-  return flags.includes(on) || (!flags.includes(off) && (date === undefined || new Date(date) >= new Date(since)));
+  return (
+    flags.includes(enableFlag) ||
+    (!flags.includes(disableFlag) && (date === undefined || new Date(date) >= new Date(since)))
+  );
 }

@@ -59,7 +59,7 @@ export type KvStub = {
   ) => Promise<ReturnType<KvStore[Name]>>;
 };
 
-function checked(key: string): string {
+function checkedKey(key: string): string {
   const name = String(key);
   if (name === "" || Buffer.byteLength(name) > KEY_BYTES_MAX) {
     throw new TypeError(`A KV key must have 1 to ${KEY_BYTES_MAX} bytes.`);
@@ -103,19 +103,19 @@ export class KvNamespace {
     }));
   }
 
-  async #read(keys: string | string[], show: (entry: Entry | undefined) => unknown): Promise<unknown> {
-    if (!Array.isArray(keys)) return show(await this.#store.read(checked(keys)));
-    return new Map(await Promise.all(keys.map(async (key) => [key, await this.#read(key, show)] as const)));
+  async #read(keys: string | string[], format: (entry: Entry | undefined) => unknown): Promise<unknown> {
+    if (!Array.isArray(keys)) return format(await this.#store.read(checkedKey(keys)));
+    return new Map(await Promise.all(keys.map(async (key) => [key, await this.#read(key, format)] as const)));
   }
 
-  async put(key: string, given: string | ArrayBuffer | ReadableStream, options: PutOptions = {}): Promise<void> {
-    const isBytes = given instanceof ArrayBuffer || ArrayBuffer.isView(given) || given instanceof ReadableStream;
-    if (typeof given === "object" && !isBytes) throw new TypeError("KV put() takes a string, bytes or a stream.");
+  async put(key: string, content: string | ArrayBuffer | ReadableStream, options: PutOptions = {}): Promise<void> {
+    const isBytes = content instanceof ArrayBuffer || ArrayBuffer.isView(content) || content instanceof ReadableStream;
+    if (typeof content === "object" && !isBytes) throw new TypeError("KV put() takes a string, bytes or a stream.");
     const expiration = expirationOf(options);
-    const value = await new Response(given).arrayBuffer();
+    const value = await new Response(content).arrayBuffer();
 
     await this.#store.write({
-      name: checked(key),
+      name: checkedKey(key),
       value,
       expiration,
       metadata: JSON.stringify(options.metadata) ?? null,
@@ -123,24 +123,24 @@ export class KvNamespace {
   }
 
   async delete(key: string): Promise<void> {
-    await this.#store.remove(checked(key));
+    await this.#store.remove(checkedKey(key));
   }
 
   async list(options: { prefix?: string | null; cursor?: string | null; limit?: number } = {}): Promise<object> {
     const limit = Math.min(options.limit || LIST_MAX, LIST_MAX);
-    const found = await this.#store.list(
+    const entries = await this.#store.list(
       options.prefix ?? "",
       Buffer.from(options.cursor ?? "", "base64url").toString(),
       limit + 1,
     );
 
-    const keys = found.slice(0, limit).map(({ name, expiration, metadata }) => ({
+    const keys = entries.slice(0, limit).map(({ name, expiration, metadata }) => ({
       name,
       ...(expiration && { expiration }),
       ...(metadata && { metadata: JSON.parse(metadata) as unknown }),
     }));
 
-    const more = found.length > limit && { cursor: Buffer.from(keys.at(-1)!.name).toString("base64url") };
-    return { keys, list_complete: !more, ...more, cacheStatus: null };
+    const nextPage = entries.length > limit && { cursor: Buffer.from(keys.at(-1)!.name).toString("base64url") };
+    return { keys, list_complete: !nextPage, ...nextPage, cacheStatus: null };
   }
 }

@@ -1,8 +1,8 @@
 // Hosts a project that was written for Cloudflare's Workers.
 
 import { isAgentClass } from "../classes.js";
-import { type Declared, Host } from "../host.js";
-import { kebab } from "../names.js";
+import { type DeclaredClass, Host } from "../host.js";
+import { toKebabCase } from "../names.js";
 import type { ObjectClass } from "../objects/actor.js";
 import { behaviour } from "../objects/behaviour.js";
 import { callFetch } from "../objects/endpoint.js";
@@ -10,11 +10,11 @@ import { installGlobals } from "../objects/globals.js";
 import { DurableObjectNamespace } from "../objects/namespace.js";
 import { ObjectRun } from "../objects/object-run.js";
 import { DurableObject, env } from "../objects/workers.js";
-import { promised } from "../storage.js";
+import { promiseTry } from "../storage.js";
 import { Assets } from "./assets.js";
-import { addOwnBindings, addVariables, reportMissing } from "./bindings.js";
+import { addUserBindings, addVariables, reportMissing } from "./bindings.js";
 import { loadProject } from "./bundle.js";
-import { checkClasses, notExported, ownBindings, storedClasses } from "./classes.js";
+import { checkClasses, notExportedMessage, ownBindings, storedClasses } from "./classes.js";
 import { type Config, hasBehaviour } from "./config.js";
 import { addExports, entrypointOf, isSubclass, serviceOf } from "./exports.js";
 import { KvNamespace, KvStore, type KvStub } from "./kv.js";
@@ -34,7 +34,7 @@ export interface ProjectOptions {
 /** Returns a `fetch` function that never rejects. Errors are logged, and the client gets only a generic response. */
 export function fetchOfExport(exported: unknown): Fetch {
   return (request) =>
-    promised(() => callFetch(entrypointOf(exported), request)).catch((error: unknown) => {
+    promiseTry(() => callFetch(entrypointOf(exported), request)).catch((error: unknown) => {
       if (!request.signal.aborted) console.error("%s %s:", request.method, new URL(request.url).pathname, error);
       return new Response("Internal Server Error", { status: 500 });
     });
@@ -80,7 +80,7 @@ export class Project {
     installGlobals();
     addVariables(config, environment);
     this.#addBindings(assets);
-    await addOwnBindings(config, bindings);
+    await addUserBindings(config, bindings);
     reportMissing(config);
 
     this.#module = await loadProject(config);
@@ -91,17 +91,17 @@ export class Project {
     const fetch = fetchOfExport(this.#module.default ?? (bindsExports && { fetch: this.#routeByPath }));
     this.#host = new Host({}, slots === undefined ? {} : { slots }, this.#declare(fetch));
     const site = fetchOfExport({
-      fetch: (request: Request) => (assets.takes(request) ? assets.respond(request) : fetch(request)),
+      fetch: (request: Request) => (assets.handles(request) ? assets.respond(request) : fetch(request)),
     });
     return { host: this.#host, fetch: site };
   }
 
   #prefixed(name: string): string {
-    return this.#options.prefix ? `${kebab(this.#options.prefix)}-${name}` : name;
+    return this.#options.prefix ? `${toKebabCase(this.#options.prefix)}-${name}` : name;
   }
 
   get #kvClass(): string {
-    return `${kebab(this.#config.name ?? "worker")}-kv`;
+    return `${toKebabCase(this.#config.name ?? "worker")}-kv`;
   }
 
   #namespace(storedName: string): DurableObjectNamespace {
@@ -132,15 +132,15 @@ export class Project {
     if (config.assets?.binding) {
       env[config.assets.binding] = {
         fetch: (input: Request | string, init?: RequestInit) =>
-          promised(() => assets.respond(new Request(input, init))),
+          promiseTry(() => assets.respond(new Request(input, init))),
       };
     }
   }
 
   #bindExports(): void {
     for (const name of Object.keys(this.#module).filter((key) => isSubclass(this.#module[key], DurableObject))) {
-      this.#storedNames.set(name, kebab(name));
-      const namespace = this.#namespace(kebab(name));
+      this.#storedNames.set(name, toKebabCase(name));
+      const namespace = this.#namespace(toKebabCase(name));
       env[name] = namespace;
       this.#namespaces.set(name, namespace);
     }
@@ -149,7 +149,7 @@ export class Project {
   /** Routes `/agents/CLASS/NAME` for a single file that has no default export. */
   readonly #routeByPath = (request: Request): Response | Promise<Response> => {
     const [, root, className, name] = new URL(request.url).pathname.split("/");
-    const [, namespace] = [...this.#namespaces].find(([exported]) => kebab(exported) === className) ?? [];
+    const [, namespace] = [...this.#namespaces].find(([exported]) => toKebabCase(exported) === className) ?? [];
     if (root !== "agents" || !name || !namespace) return new Response("Not found", { status: 404 });
     return (namespace.getByName(name) as { fetch: Fetch }).fetch(request);
   };
@@ -160,7 +160,7 @@ export class Project {
     // Only a warning, since the project works until it uses that binding.
     for (const { service, entrypoint } of services) {
       if (service === name && entrypoint !== undefined && !(entrypoint in this.#module)) {
-        console.error(`muster-agents: ${notExported(main, entrypoint, Object.keys(this.#module))}`);
+        console.error(`muster-agents: ${notExportedMessage(main, entrypoint, Object.keys(this.#module))}`);
       }
     }
   }
@@ -168,7 +168,7 @@ export class Project {
   #classOf(name: string): ObjectClass {
     const { main } = this.#config;
     const Class = this.#module[name];
-    if (typeof Class !== "function") throw new Error(notExported(main, name, Object.keys(this.#module)));
+    if (typeof Class !== "function") throw new Error(notExportedMessage(main, name, Object.keys(this.#module)));
     if (isAgentClass(Class)) {
       throw new Error(
         `${name} extends the \`Agent\` class of muster-agents, so it cannot be part of a Cloudflare project. To ` +
@@ -179,9 +179,9 @@ export class Project {
     return Class as ObjectClass;
   }
 
-  #declare(fetch: Fetch): Map<string, Declared> {
+  #declare(fetch: Fetch): Map<string, DeclaredClass> {
     const { prefix, sleepAfterMs } = this.#options;
-    const declared = new Map<string, Declared>();
+    const declared = new Map<string, DeclaredClass>();
     const declare = (name: string, Class?: ObjectClass) =>
       declared.set(name, {
         announcement: { class: name, raw: true, reset: true, project: this.#config.name },
@@ -189,7 +189,7 @@ export class Project {
       });
 
     // Clients use the binding's name in `/agents/…` URLs, so that name is declared too.
-    if (!prefix) for (const { name } of ownBindings(this.#config)) declare(kebab(name));
+    if (!prefix) for (const { name } of ownBindings(this.#config)) declare(toKebabCase(name));
     for (const [name, storedName] of this.#storedNames) declare(this.#prefixed(storedName), this.#classOf(name));
     if (this.#config.kv_namespaces?.length) declare(this.#prefixed(this.#kvClass), KvStore);
     return declared;

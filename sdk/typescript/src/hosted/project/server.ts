@@ -11,7 +11,7 @@ import { WebSocketServer } from "ws";
 import { headOf } from "../http.js";
 import { IdentityTransformStream } from "../objects/globals.js";
 import { headersOf, socketOf } from "../objects/messages.js";
-import { couple } from "../objects/network-socket.js";
+import { connectPort } from "../objects/network-socket.js";
 import { unfinishedWork, waitUntil } from "../objects/scope.js";
 import { ABNORMAL, portOf } from "../objects/socket.js";
 import { RESTART } from "../tunnels.js";
@@ -186,7 +186,7 @@ export class Server {
     // The client may have left, or its handshake may be malformed.
     void closed.then(() => port.hasReceiver || port.close(ABNORMAL, ""));
     this.#upgrades.set(incoming, response);
-    this.#sockets.handleUpgrade(incoming, tcp, head, (accepted) => couple(port, accepted));
+    this.#sockets.handleUpgrade(incoming, tcp, head, (accepted) => connectPort(port, accepted));
   }
 
   /**

@@ -42,7 +42,7 @@ let isRestricted = false;
 let hasDeniedTransaction = false;
 let loading: Promise<void> | undefined;
 /** The only file that SQLite can currently open, so that no query can reach another instance's database. */
-let opening: PageFile | undefined;
+let fileToOpen: PageFile | undefined;
 
 /**
  * Loads SQLite once per process. Call it before any instance starts, because loading is asynchronous and queries are
@@ -59,7 +59,7 @@ export function loadEngine(): Promise<void> {
 }
 
 export function openDatabase(file: PageFile, bytesMax: number): Database {
-  opening = file;
+  fileToOpen = file;
   const database = new sqlite.oo1.DB("agent", "c", VFS);
   try {
     const { capi } = sqlite;
@@ -190,9 +190,9 @@ function installFileSystem(): void {
       name: VFS,
       methods: {
         xOpen(_vfs, _name, file, flags, resultFlags) {
-          if (!opening) return capi.SQLITE_CANTOPEN;
-          files.set(file, opening);
-          opening = undefined;
+          if (!fileToOpen) return capi.SQLITE_CANTOPEN;
+          files.set(file, fileToOpen);
+          fileToOpen = undefined;
           if (resultFlags) output(resultFlags, flags);
           return output(file, io.pointer);
         },

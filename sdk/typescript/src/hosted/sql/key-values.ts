@@ -24,7 +24,7 @@ export class KeyValues {
     this.#table = table;
   }
 
-  #existing(): Database | undefined {
+  #databaseIfTableExists(): Database | undefined {
     const database = this.#database();
     return database.hasTable(this.#table) ? database : undefined;
   }
@@ -32,7 +32,10 @@ export class KeyValues {
   /** Returns the value of a key. */
   get<T = unknown>(key: string): T | undefined {
     const [row] =
-      this.#existing()?.run<{ value: string }>(`SELECT value FROM ${this.#table} WHERE key = ?`, String(key)) ?? [];
+      this.#databaseIfTableExists()?.run<{ value: string }>(
+        `SELECT value FROM ${this.#table} WHERE key = ?`,
+        String(key),
+      ) ?? [];
     return row && (deserializeData(row.value) as T);
   }
 
@@ -46,7 +49,9 @@ export class KeyValues {
 
   /** Deletes a key, and returns whether it existed. */
   delete(key: string): boolean {
-    return this.#existing()?.run(`DELETE FROM ${this.#table} WHERE key = ?`, String(key)).rowsWritten === 1;
+    return (
+      this.#databaseIfTableExists()?.run(`DELETE FROM ${this.#table} WHERE key = ?`, String(key)).rowsWritten === 1
+    );
   }
 
   /** Returns the keys and their values, sorted by the UTF-8 bytes of the keys. */
@@ -72,14 +77,14 @@ export class KeyValues {
       ["key < (? || x'ff')", prefix],
     ];
 
-    const given = bounds.filter(([, bound]) => bound !== undefined);
-    const conditions = given.map(([condition]) => condition).join(" AND ") || "true";
+    const activeBounds = bounds.filter(([, bound]) => bound !== undefined);
+    const conditions = activeBounds.map(([condition]) => condition).join(" AND ") || "true";
 
     const sql = `SELECT key, value FROM ${this.#table} WHERE ${conditions} ORDER BY key ${reverse ? "DESC" : "ASC"} LIMIT CAST(? AS INTEGER)`;
     const rows =
-      this.#existing()?.run<{ key: string; value: string }>(
+      this.#databaseIfTableExists()?.run<{ key: string; value: string }>(
         sql,
-        ...given.map(([, bound]) => String(bound)),
+        ...activeBounds.map(([, bound]) => String(bound)),
         limit ?? -1,
       ) ?? [];
 

@@ -20,16 +20,16 @@ export class PageFile {
   }
 
   /** Loads stored pages, and returns how many there were. */
-  load(size: number, put: Record<string, string>): number {
-    const entries = Object.entries(put);
+  load(size: number, encodedPages: Record<string, string>): number {
+    const entries = Object.entries(encodedPages);
     this.#pages.length = size;
-    for (const [number, page] of entries) this.#pages[Number(number)] = Buffer.from(page, "base64");
+    for (const [pageNumber, page] of entries) this.#pages[Number(pageNumber)] = Buffer.from(page, "base64");
     return entries.length;
   }
 
   /** @internal */
-  loadPage(number: number, page: Buffer): void {
-    this.#pages[number] = page;
+  loadPage(pageNumber: number, page: Buffer): void {
+    this.#pages[pageNumber] = page;
   }
 
   /** Reads bytes, which SQLite never requests across a page boundary. Returns false beyond the end of the file. */
@@ -42,10 +42,10 @@ export class PageFile {
 
   /** Writes one page. SQLite always writes complete pages. */
   write(page: Uint8Array, offset: number): void {
-    const number = offset / PAGE_BYTES;
-    if (this.#pages[number]?.equals(page)) return;
-    if (!this.#changed.has(number)) this.#changed.set(number, this.#pages[number]);
-    this.#pages[number] = Buffer.from(page);
+    const pageNumber = offset / PAGE_BYTES;
+    if (this.#pages[pageNumber]?.equals(page)) return;
+    if (!this.#changed.has(pageNumber)) this.#changed.set(pageNumber, this.#pages[pageNumber]);
+    this.#pages[pageNumber] = Buffer.from(page);
   }
 
   truncate(bytes: number): void {
@@ -59,7 +59,7 @@ export class PageFile {
    */
   discardChanges(): boolean {
     if (this.#isTruncated || !this.isChanged) return false;
-    for (const [number, before] of this.#changed) this.#pages[number] = before;
+    for (const [pageNumber, before] of this.#changed) this.#pages[pageNumber] = before;
     this.#changed.clear();
     this.#pages.length = this.#pages[0]?.readUInt32BE(PAGE_COUNT_OFFSET) ?? 0;
     return true;
@@ -67,20 +67,20 @@ export class PageFile {
 
   /** @internal The pages that have changed since the last call, with their numbers. */
   takeChanges(): [number, Buffer][] {
-    const numbers = [...this.#changed.keys()].filter((number) => this.#pages[number]);
+    const pageNumbers = [...this.#changed.keys()].filter((pageNumber) => this.#pages[pageNumber]);
     this.#changed.clear();
     this.#isTruncated = false;
-    return numbers.map((number) => [number, this.#pages[number]!]);
+    return pageNumbers.map((pageNumber) => [pageNumber, this.#pages[pageNumber]!]);
   }
 
   /** Like `takeChanges`, but yields the changes as the fields of `pages` frames. */
   *takeFrames(): Generator<string> {
     const changes = this.takeChanges();
     do {
-      const put = changes
+      const encodedPages = changes
         .splice(0, PAGES_PER_FRAME)
-        .map(([number, page]) => `"${number}":"${page.toString("base64")}"`);
-      yield `"size":${this.#pages.length},"put":{${put.join()}},"more":${changes.length > 0}`;
+        .map(([pageNumber, page]) => `"${pageNumber}":"${page.toString("base64")}"`);
+      yield `"size":${this.#pages.length},"put":{${encodedPages.join()}},"more":${changes.length > 0}`;
     } while (changes.length > 0);
   }
 }

@@ -49,7 +49,7 @@ function withCopy<T>(data: string | Buffer, work: (pointer: number, length: numb
   }
 }
 
-function failure(database: number): Error {
+function lastError(database: number): Error {
   const { capi } = sqlite;
   const code = functions().sqlite3_extended_errcode(database);
   const offset = capi.sqlite3_error_offset(database);
@@ -59,59 +59,61 @@ function failure(database: number): Error {
   );
 }
 
-function bind(statement: number, place: number, value: Bindable): number {
-  const c = functions();
-  if (value === null) return c.sqlite3_bind_null(statement, place);
-  if (typeof value === "number") return c.sqlite3_bind_double(statement, place, value);
-  if (typeof value === "bigint") return c.sqlite3_bind_int64(statement, place, value);
+function bind(statement: number, position: number, value: Bindable): number {
+  const native = functions();
+  if (value === null) return native.sqlite3_bind_null(statement, position);
+  if (typeof value === "number") return native.sqlite3_bind_double(statement, position, value);
+  if (typeof value === "bigint") return native.sqlite3_bind_int64(statement, position, value);
   if (typeof value === "string") {
-    return withCopy(value, (pointer, length) => c.sqlite3_bind_text(statement, place, pointer, length, TRANSIENT));
+    return withCopy(value, (pointer, length) =>
+      native.sqlite3_bind_text(statement, position, pointer, length, TRANSIENT),
+    );
   }
 
   return withCopy(toBuffer(value), (pointer, length) =>
-    c.sqlite3_bind_blob(statement, place, pointer, length, TRANSIENT),
+    native.sqlite3_bind_blob(statement, position, pointer, length, TRANSIENT),
   );
 }
 
-function read(statement: number, column: number, hasBigInts: boolean): SqlValue {
-  const c = functions();
+function readColumn(statement: number, column: number, hasBigInts: boolean): SqlValue {
+  const native = functions();
   const { SQLITE_NULL, SQLITE_INTEGER, SQLITE_TEXT, SQLITE_BLOB } = sqlite.capi;
-  const type = c.sqlite3_column_type(statement, column);
+  const type = native.sqlite3_column_type(statement, column);
   if (type === SQLITE_NULL) return null;
   if (type === SQLITE_TEXT || type === SQLITE_BLOB) {
-    const bytes = memory(c.sqlite3_column_blob(statement, column), c.sqlite3_column_bytes(statement, column));
+    const bytes = memory(native.sqlite3_column_blob(statement, column), native.sqlite3_column_bytes(statement, column));
     return type === SQLITE_TEXT ? bytes.toString() : new Uint8Array(bytes).buffer;
   }
 
-  const number = c.sqlite3_column_double(statement, column);
+  const number = native.sqlite3_column_double(statement, column);
   return hasBigInts && type === SQLITE_INTEGER && !Number.isSafeInteger(number)
-    ? c.sqlite3_column_int64(statement, column)
+    ? native.sqlite3_column_int64(statement, column)
     : number;
 }
 
 function run(database: number, statement: number, bindings: Bindable[], hasBigInts: boolean): QueryResult {
-  const c = functions();
+  const native = functions();
   const { capi, wasm } = sqlite;
-  if (bindings.some((value, index) => bind(statement, index + 1, value) !== capi.SQLITE_OK)) throw failure(database);
+  if (bindings.some((value, index) => bind(statement, index + 1, value) !== capi.SQLITE_OK)) throw lastError(database);
 
-  const columns = Array.from({ length: c.sqlite3_column_count(statement) }, (_, column) => column);
-  const changesBefore = c.sqlite3_total_changes(database);
+  const columns = Array.from({ length: native.sqlite3_column_count(statement) }, (_, column) => column);
+  const changesBefore = native.sqlite3_total_changes(database);
   const rows: SqlValue[][] = [];
 
   for (;;) {
-    const code = c.sqlite3_step(statement);
+    const code = native.sqlite3_step(statement);
     if (code === capi.SQLITE_DONE) break;
-    if (code !== capi.SQLITE_ROW) throw failure(database);
-    rows.push(columns.map((column) => read(statement, column, hasBigInts)));
+    if (code !== capi.SQLITE_ROW) throw lastError(database);
+    rows.push(columns.map((column) => readColumn(statement, column, hasBigInts)));
   }
 
   // SQLite counts only the steps from one row of a scan to the next.
-  const scanSteps = c.sqlite3_stmt_status(statement, capi.SQLITE_STMTSTATUS_FULLSCAN_STEP, 0);
+  const scanSteps = native.sqlite3_stmt_status(statement, capi.SQLITE_STMTSTATUS_FULLSCAN_STEP, 0);
   return {
-    columnNames: columns.map((column) => wasm.cstrToJs(c.sqlite3_column_name(statement, column)) ?? ""),
+    columnNames: columns.map((column) => wasm.cstrToJs(native.sqlite3_column_name(statement, column)) ?? ""),
     rows,
     rowsRead: Math.max(rows.length, scanSteps && scanSteps + 1),
-    rowsWritten: c.sqlite3_total_changes(database) - changesBefore,
+    rowsWritten: native.sqlite3_total_changes(database) - changesBefore,
   };
 }
 
@@ -119,7 +121,7 @@ function run(database: number, statement: number, bindings: Bindable[], hasBigIn
 function prepare(database: number, text: number): { statement: number; rest: number } {
   return withCopy(Buffer.alloc(8), (results) => {
     if (functions().sqlite3_prepare_v2(database, text, -1, results, results + 4) !== sqlite.capi.SQLITE_OK) {
-      throw failure(database);
+      throw lastError(database);
     }
     const written = memory(results, 8);
     return { statement: written.readUInt32LE(0), rest: written.readUInt32LE(4) };
@@ -134,11 +136,13 @@ export function query(database: number, sql: string, bindings: Bindable[], hasBi
       if (statement === 0) return { columnNames: [], rows: [], rowsRead: 0, rowsWritten: 0 };
       try {
         const isLast = hasNoStatement(memory(rest, start + length - rest));
-        const wanted = functions().sqlite3_bind_parameter_count(statement);
-        if (!isLast && wanted > 0) {
+        const parameterCount = functions().sqlite3_bind_parameter_count(statement);
+        if (!isLast && parameterCount > 0) {
           throw new Error("If a query has several SQL statements, only the last statement can have parameters.");
         }
-        if (isLast && wanted !== bindings.length) throw new Error("Wrong number of parameter bindings for SQL query.");
+        if (isLast && parameterCount !== bindings.length) {
+          throw new Error("Wrong number of parameter bindings for SQL query.");
+        }
         const result = run(database, statement, isLast ? bindings : [], hasBigInts);
         if (isLast) return result;
       } finally {
@@ -151,12 +155,12 @@ export function query(database: number, sql: string, bindings: Bindable[], hasBi
 }
 
 function hasNoStatement(sql: Buffer): boolean {
-  for (let at = 0; at < sql.length; at += 1) {
-    const next = sql.toString("latin1", at, at + 2);
+  for (let offset = 0; offset < sql.length; offset += 1) {
+    const next = sql.toString("latin1", offset, offset + 2);
     const commentEnd = { "--": "\n", "/*": "*/" }[next];
     if (commentEnd) {
-      const found = sql.indexOf(commentEnd, at + 2);
-      at = found < 0 ? sql.length : found + commentEnd.length - 1;
+      const found = sql.indexOf(commentEnd, offset + 2);
+      offset = found < 0 ? sql.length : found + commentEnd.length - 1;
     } else if (!/^[\s;]/.test(next)) {
       return false;
     }

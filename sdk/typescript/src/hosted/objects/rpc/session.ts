@@ -7,8 +7,8 @@ import { setImmediate as nextImmediate } from "node:timers/promises";
 import { deserialize, isPlain, serialize } from "../../clone.js";
 import { Deferred } from "../../../deferred.js";
 import { errorText } from "../../encoding.js";
-import { promised } from "../../storage.js";
-import { currentScope, deliver, type Scope, throughInputGate } from "../scope.js";
+import { promiseTry } from "../../storage.js";
+import { currentScope, deliver, type ObjectContext, throughInputGate } from "../scope.js";
 import { type Gate, StreamReceiver, StreamSender } from "./streams.js";
 import { access, dispose, type Invoke, referenceStub, retain } from "./stub.js";
 import { decode, encode } from "./values.js";
@@ -17,7 +17,7 @@ import { decode, encode } from "./values.js";
 const ROOT = 0;
 const ERROR_LENGTH_MAX = 256 * 1024;
 
-type Head =
+type PacketHeader =
   | ["call", id: number, target: number, path: string[]]
   | ["return" | "throw" | "release" | "chunk" | "end" | "taken", id: number];
 /**
@@ -52,10 +52,10 @@ export class Session {
   readonly #write: (packet: string) => unknown;
   readonly #serveRoot: Serve | undefined;
   readonly #calls = new Map<number, Deferred<unknown>>();
-  readonly #answering = new Set<number>();
-  readonly #exports = new Map<number, { target: object; scope: Scope } | StreamSender>();
+  readonly #servingCallIds = new Set<number>();
+  readonly #exports = new Map<number, { target: object; scope: ObjectContext } | StreamSender>();
   readonly #imports = new Map<number, StreamReceiver | undefined>();
-  #count = ROOT;
+  #lastId = ROOT;
   #failure: Error | undefined;
 
   constructor(write: (packet: string) => unknown, serveRoot?: Serve) {
@@ -64,14 +64,14 @@ export class Session {
   }
 
   get isIdle(): boolean {
-    return this.#calls.size + this.#answering.size + this.#exports.size + this.#imports.size === 0;
+    return this.#calls.size + this.#servingCallIds.size + this.#exports.size + this.#imports.size === 0;
   }
 
   readonly invoke: Invoke = (path, args) => this.#call(ROOT, path, args);
 
   receive(packet: string): void {
     const split = packet.indexOf("\n");
-    this.#handle(JSON.parse(packet.slice(0, split)) as Head, packet.slice(split + 1));
+    this.#handle(JSON.parse(packet.slice(0, split)) as PacketHeader, packet.slice(split + 1));
     this.#checkIdle();
   }
 
@@ -80,17 +80,17 @@ export class Session {
     for (const call of this.#calls.values()) call.reject(failure);
     for (const stream of this.#imports.values()) stream?.end(failure);
     for (const id of this.#exports.keys()) this.#releaseExport(id);
-    for (const open of [this.#calls, this.#imports, this.#answering]) open.clear();
+    for (const open of [this.#calls, this.#imports, this.#servingCallIds]) open.clear();
     this.#checkIdle();
   }
 
-  #handle(head: Head, text: string): void {
-    const [, id] = head;
-    switch (head[0]) {
+  #handle(header: PacketHeader, text: string): void {
+    const [, id] = header;
+    switch (header[0]) {
       case "call":
-        return void this.#answer(id, head[2], head[3], text);
+        return void this.#serveCall(id, header[2], header[3], text);
       case "return":
-        this.#calls.get(id)?.resolve(promised(() => this.#decodeResult(text)));
+        this.#calls.get(id)?.resolve(promiseTry(() => this.#decodeResult(text)));
         return void this.#calls.delete(id);
       case "throw":
         this.#calls.get(id)?.reject(Object.assign(deserialize(text) as Error, { remote: true }));
@@ -103,7 +103,7 @@ export class Session {
         this.#imports.get(id)?.end(text ? deserialize(text) : undefined);
         return void this.#imports.delete(id);
       case "taken":
-        return (this.#exports.get(id) as StreamSender | undefined)?.taken(Number(text));
+        return (this.#exports.get(id) as StreamSender | undefined)?.acknowledge(Number(text));
     }
   }
 
@@ -111,33 +111,33 @@ export class Session {
     if (this.isIdle) this.onIdle?.();
   }
 
-  #send(head: Head, text = ""): void {
-    if (!this.#failure) this.#write(`${JSON.stringify(head)}\n${text}`);
+  #send(header: PacketHeader, text = ""): void {
+    if (!this.#failure) this.#write(`${JSON.stringify(header)}\n${text}`);
   }
 
-  #sendValue(head: Head, value: unknown): void {
-    const before = this.#count;
+  #sendValue(header: PacketHeader, value: unknown): void {
+    const lastIdBefore = this.#lastId;
     try {
-      this.#send(head, encode(value, { exportTarget: this.#exportTarget, exportStream: this.#exportStream }));
+      this.#send(header, encode(value, { exportTarget: this.#exportTarget, exportStream: this.#exportStream }));
       if (this.#failure) throw this.#failure;
     } catch (error) {
-      for (let id = before + 1; id <= this.#count; id += 1) this.#releaseExport(id);
+      for (let id = lastIdBefore + 1; id <= this.#lastId; id += 1) this.#releaseExport(id);
       throw error;
     }
   }
 
   async #call(target: number, path: string[], args: unknown[] | undefined): Promise<unknown> {
-    this.#count += 1;
-    const id = this.#count;
+    this.#lastId += 1;
+    const id = this.#lastId;
     const result = new Deferred<unknown>();
     this.#sendValue(["call", id, target, path], args);
     this.#calls.set(id, result);
     return throughInputGate(result.promise);
   }
 
-  async #answer(id: number, target: number, path: string[], text: string): Promise<void> {
+  async #serveCall(id: number, target: number, path: string[], text: string): Promise<void> {
     let stubs: object[] = [];
-    this.#answering.add(id);
+    this.#servingCallIds.add(id);
     try {
       const args = this.#decode(text, inOwnTick);
       stubs = args.stubs;
@@ -150,7 +150,7 @@ export class Session {
       this.#send(["throw", id], writeError(error));
     }
 
-    this.#answering.delete(id);
+    this.#servingCallIds.delete(id);
     stubs.forEach(dispose);
     this.#checkIdle();
   }
@@ -178,14 +178,14 @@ export class Session {
   }
 
   readonly #exportTarget = (target: object): number => {
-    this.#count += 1;
-    this.#exports.set(this.#count, { target: retain(target), scope: currentScope() });
-    return this.#count;
+    this.#lastId += 1;
+    this.#exports.set(this.#lastId, { target: retain(target), scope: currentScope() });
+    return this.#lastId;
   };
 
   readonly #exportStream = (stream: ReadableStream): number => {
-    this.#count += 1;
-    const id = this.#count;
+    this.#lastId += 1;
+    const id = this.#lastId;
     const sender = new StreamSender(stream);
 
     const end = (failure?: string) => {

@@ -13,8 +13,8 @@ export type Gate = (arrival: Promise<void>) => Promise<void>;
 
 export class StreamSender {
   readonly #reader: ReadableStreamDefaultReader<unknown>;
-  #ahead = 0;
-  #room: Deferred | undefined;
+  #unreadBytes = 0;
+  #capacity: Deferred | undefined;
 
   constructor(stream: ReadableStream) {
     this.#reader = stream.getReader();
@@ -34,66 +34,68 @@ export class StreamSender {
       }
 
       const bytes = toBuffer(next.value);
-      for (let at = 0; at < bytes.length; at += CHUNK_BYTES_MAX) {
-        while (this.#ahead >= WINDOW_BYTES) {
-          this.#room = new Deferred();
-          await this.#room.promise;
+      for (let offset = 0; offset < bytes.length; offset += CHUNK_BYTES_MAX) {
+        while (this.#unreadBytes >= WINDOW_BYTES) {
+          this.#capacity = new Deferred();
+          await this.#capacity.promise;
         }
-        this.#ahead += Math.min(CHUNK_BYTES_MAX, bytes.length - at);
-        send(bytes.toString("base64", at, at + CHUNK_BYTES_MAX));
+        this.#unreadBytes += Math.min(CHUNK_BYTES_MAX, bytes.length - offset);
+        send(bytes.toString("base64", offset, offset + CHUNK_BYTES_MAX));
       }
     }
   }
 
-  taken(bytes: number): void {
-    this.#ahead -= bytes;
-    this.#room?.resolve();
+  acknowledge(bytes: number): void {
+    this.#unreadBytes -= bytes;
+    this.#capacity?.resolve();
   }
 
   cancel(): void {
     this.#reader.cancel().catch(() => undefined);
-    this.taken(Infinity);
+    this.acknowledge(Infinity);
   }
 }
 
 export class StreamReceiver {
   readonly #chunks: Uint8Array[] = [];
-  #ending: { error: unknown } | undefined;
-  #more: Deferred | undefined;
-  #unreported = 0;
+  #outcome: { error: unknown } | undefined;
+  #nextArrival: Deferred | undefined;
+  #unreportedBytes = 0;
 
   push(chunk: string): void {
     this.#chunks.push(new Uint8Array(Buffer.from(chunk, "base64")));
-    this.#more?.resolve();
+    this.#nextArrival?.resolve();
   }
 
   end(error: unknown): void {
-    this.#ending ??= { error };
-    this.#more?.resolve();
+    this.#outcome ??= { error };
+    this.#nextArrival?.resolve();
   }
 
   /**
    * Returns the readable stream. The receiver keeps no reference to it, so a stream that nobody reads is
    * garbage-collected and released.
    */
-  stream(gate: Gate, onTaken: (bytes: number) => void, release: () => void): ReadableStream<Uint8Array> {
+  stream(gate: Gate, onRead: (bytes: number) => void, release: () => void): ReadableStream<Uint8Array> {
     const pull = async (controller: ReadableStreamDefaultController<Uint8Array>) => {
       let arrival = Promise.resolve();
-      if (this.#chunks.length === 0 && !this.#ending) {
-        this.#more = new Deferred();
-        arrival = this.#more.promise;
+      if (this.#chunks.length === 0 && !this.#outcome) {
+        this.#nextArrival = new Deferred();
+        arrival = this.#nextArrival.promise;
       }
 
       await gate(arrival);
 
       const chunk = this.#chunks.shift();
-      if (!chunk) return this.#ending?.error === undefined ? controller.close() : controller.error(this.#ending.error);
+      if (!chunk) {
+        return this.#outcome?.error === undefined ? controller.close() : controller.error(this.#outcome.error);
+      }
 
-      this.#unreported += chunk.length;
+      this.#unreportedBytes += chunk.length;
       controller.enqueue(chunk);
-      if (this.#unreported < CHUNK_BYTES_MAX || this.#ending) return;
-      onTaken(this.#unreported);
-      this.#unreported = 0;
+      if (this.#unreportedBytes < CHUNK_BYTES_MAX || this.#outcome) return;
+      onRead(this.#unreportedBytes);
+      this.#unreportedBytes = 0;
     };
 
     releaseWhenCollected.register(pull, release);

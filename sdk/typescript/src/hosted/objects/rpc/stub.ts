@@ -1,7 +1,7 @@
 // Implements RPC stubs. A stub is a proxy that forwards every method call and property read to a remote object.
 
 import { isPlain } from "../../clone.js";
-import { promised } from "../../storage.js";
+import { promiseTry } from "../../storage.js";
 
 /** Calls the method at `path`. Without `args`, it reads that property instead. */
 export type Invoke = (path: string[], args?: unknown[]) => Promise<unknown>;
@@ -17,7 +17,7 @@ export class ServiceStub {}
 export class RpcStub {
   constructor(target: object) {
     return referenceStub(
-      (path, args) => promised(() => access(target, path, args)),
+      (path, args) => promiseTry(() => access(target, path, args)),
       () => dispose(target),
     );
   }
@@ -69,16 +69,16 @@ export function stubOf(invoke: Invoke, local: object): object {
 
 /** A stub for a function or an `RpcTarget`. `release` is called when it and all its duplicates are disposed of. */
 export function referenceStub(invoke: Invoke, release: () => void): object {
-  let count = 0;
+  let referenceCount = 0;
   releaseWhenCollected.register(invoke, release, invoke);
   const dup = (): object => {
     let isDisposed = false;
-    count += 1;
+    referenceCount += 1;
     const disposeOnce = () => {
       if (isDisposed) return;
       isDisposed = true;
-      count -= 1;
-      if (count === 0 && releaseWhenCollected.unregister(invoke)) release();
+      referenceCount -= 1;
+      if (referenceCount === 0 && releaseWhenCollected.unregister(invoke)) release();
     };
 
     const invokeUnlessDisposed: Invoke = (path, args) =>
