@@ -1,8 +1,8 @@
 // Runs one attempt of a handler on a transport that accepts everything.
 
-import { Attempt } from "../typescript/dist/worker/attempt.js";
-import { callHandler } from "../typescript/dist/worker/consumer.js";
-import { supervise } from "../typescript/dist/worker/supervisor.js";
+import { Attempt } from "../typescript/dist/worker/attempt/attempt.js";
+import { callHandler } from "../typescript/dist/worker/runtime/consumer.js";
+import { supervise } from "../typescript/dist/worker/attempt/supervisor.js";
 import { createWorkerTask } from "../typescript/dist/worker/task.js";
 
 /** The handler gets the attempt as its second argument. `end` is the last request, and `completed` names the records. */

@@ -3,11 +3,11 @@
 import assert from "node:assert/strict";
 import { readFileSync } from "node:fs";
 import { test } from "node:test";
-import { toDecimal, toMicros } from "../typescript/dist/client/amounts.js";
-import { buyerMove, currentPrice, sellerMove } from "../typescript/dist/worker/bargaining.js";
-import { Outbox } from "../typescript/dist/worker/outbox.js";
-import { SigningKey } from "../typescript/dist/worker/signing.js";
-import { acceptStatement, canonicalJson, offerStatement } from "../typescript/dist/worker/statements.js";
+import { toDecimal, toMicros } from "../typescript/dist/client/agents/amounts.js";
+import { buyerMove, currentPrice, sellerMove } from "../typescript/dist/worker/deals/bargaining.js";
+import { Outbox } from "../typescript/dist/worker/replay/outbox.js";
+import { SigningKey } from "../typescript/dist/worker/deals/signing.js";
+import { acceptStatement, canonicalJson, offerStatement } from "../typescript/dist/worker/deals/statements.js";
 
 const manual = readFileSync(new URL("../../docs/signing.md", import.meta.url), "utf8");
 const VECTORS = [...manual.matchAll(/signed by (A|B|the server):\s+```text\n([^`]+)\n```\s+Signature: `(.+?)`/g)];

@@ -1,10 +1,10 @@
-// What a replay gets of a step's result, and the digests of a step's arguments.
+// Checks that step results survive a replay, and how a step's arguments are hashed.
 
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import { inspect } from "node:util";
-import { digest, digestOfArguments } from "../typescript/dist/worker/digests.js";
-import { checkedJson, decodeResult, encodeResult } from "../typescript/dist/worker/encoding.js";
+import { digest, digestOfArguments } from "../typescript/dist/worker/replay/digests.js";
+import { checkedJson, decodeResult, encodeResult } from "../typescript/dist/worker/replay/encoding.js";
 import { Fatal } from "../typescript/dist/worker/errors.js";
 import { overTheWire } from "./server.mjs";
 

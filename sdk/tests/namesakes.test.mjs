@@ -1,9 +1,9 @@
-// Which record a step gets among those of its name, by its arguments.
+// Checks how steps of the same name are matched to their records by their arguments.
 
 import assert from "node:assert/strict";
 import { readFileSync } from "node:fs";
 import { test } from "node:test";
-import { digestOfArguments } from "../typescript/dist/worker/digests.js";
+import { digestOfArguments } from "../typescript/dist/worker/replay/digests.js";
 import { ReplayDiverged } from "../typescript/dist/worker/errors.js";
 import { random } from "../../tests/chaos/scenario.mjs";
 import { begin, complete, operationOf, Server } from "./server.mjs";
@@ -15,11 +15,14 @@ function shuffled(items, below) {
   return items.map(() => rest.splice(below(rest.length), 1)[0]);
 }
 
-/** Begins a step for each argument. The new ones that `ends` picks return theirs. Returns what the others had recorded. */
+/**
+ * Starts a step for each argument, and returns the results that earlier attempts recorded for them. A new step
+ * completes with its argument as its result if `ends` returns true for it.
+ */
 function attempt(server, args, { isStartDeterministic = true, ends = () => true } = {}) {
   const replay = server.claim();
   const scopes = args.map((argument) => replay.enter(replay.root, mail(argument), isStartDeterministic));
-  // As in the library, a step in doubt waits until the other steps of its name have begun.
+  // As in the library, a step without a certain match waits until the other steps of its name have begun.
   for (const hasWaited of [false, true]) for (const scope of scopes) replay.matchRecord(scope, hasWaited);
   assert.equal(new Set(scopes.map(({ key }) => key)).size, args.length);
   const recorded = scopes.map(({ key }) => replay.records.get(key)?.result);
@@ -66,7 +69,8 @@ test("a step whose argument holds the time keeps its number", () => {
 });
 
 test("steps with equal arguments have a record each, unless their order can vary", () => {
-  const [fixed, varying] = [new Server(), new Server()];
+  const fixed = new Server();
+  const varying = new Server();
   attempt(fixed, ["a", "a"]);
   assert.deepEqual(attempt(fixed, ["a", "a", "a"]), ["a", "a", undefined]);
   attempt(varying, ["a", "a"], { isStartDeterministic: false });
@@ -87,7 +91,7 @@ test("a replay stops when a step comes whose record another has taken by its num
   assert.throws(() => begin(replay, replay.root, mail("a")), ReplayDiverged);
 });
 
-/** Completes operations in parallel branches with their places as results, and returns what a replay gives others. */
+/** Completes parallel operations with their indexes as results, and returns the results that a replay assigns. */
 function resultsInReplay(first, second) {
   const server = new Server();
   const attempt = server.claim();

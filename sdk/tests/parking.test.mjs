@@ -1,10 +1,10 @@
-// How long a task sleeps whose children cannot be created yet.
+// Checks how long a task sleeps when its children cannot be created yet.
 
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
-import { Attempt } from "../typescript/dist/worker/attempt.js";
-import { supervise } from "../typescript/dist/worker/supervisor.js";
+import { Attempt } from "../typescript/dist/worker/attempt/attempt.js";
+import { supervise } from "../typescript/dist/worker/attempt/supervisor.js";
 import { createWorkerTask } from "../typescript/dist/worker/task.js";
 
 const REFUSALS = {

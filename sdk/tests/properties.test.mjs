@@ -2,7 +2,7 @@
 
 import assert from "node:assert/strict";
 import { test } from "node:test";
-import { isFinished } from "../typescript/dist/worker/records.js";
+import { isFinished } from "../typescript/dist/worker/replay/records.js";
 import { random } from "../../tests/chaos/scenario.mjs";
 import { begin, complete, operationOf, Server } from "./server.mjs";
 

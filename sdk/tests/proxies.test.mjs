@@ -3,7 +3,7 @@
 import assert from "node:assert/strict";
 import { readFileSync } from "node:fs";
 import { test } from "node:test";
-import { findProxy } from "../typescript/dist/client/proxy.js";
+import { findProxy } from "../typescript/dist/client/http/proxy.js";
 
 const CASES = JSON.parse(readFileSync(new URL("proxies.json", import.meta.url), "utf8"));
 

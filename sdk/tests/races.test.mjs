@@ -3,8 +3,8 @@
 import assert from "node:assert/strict";
 import { readFileSync } from "node:fs";
 import { test } from "node:test";
-import { joinRace } from "../typescript/dist/worker/contenders.js";
-import { Records } from "../typescript/dist/worker/records.js";
+import { joinRace } from "../typescript/dist/worker/replay/race-order.js";
+import { Records } from "../typescript/dist/worker/replay/records.js";
 
 const CASES = JSON.parse(readFileSync(new URL("races.json", import.meta.url), "utf8"));
 

@@ -1,9 +1,9 @@
-// What a call with `stream` takes from its child's stream.
+// Checks which parts a call with `stream` copies from its child's stream.
 
 import assert from "node:assert/strict";
 import { test } from "node:test";
-import { digest, TextDigest } from "../typescript/dist/worker/digests.js";
-import { ChildStream } from "../typescript/dist/worker/relayed.js";
+import { digest, TextDigest } from "../typescript/dist/worker/replay/digests.js";
+import { ChildStream } from "../typescript/dist/worker/replay/child-stream.js";
 
 const joined = (seq, truncated = false) => ({ event: "stream.joined", seq, truncated });
 const text = (seq, content) => ({ event: "stream.chunk", seq, content });
@@ -47,7 +47,8 @@ test("an incomplete stream is an error", () => {
 
 test("a text has the same digest in pieces, even if they split a signed URL or a character", () => {
   const url = "https://host/api/v1/files/01900000-0000-7000-8000-000000000000/content?expires=1&signature=ah";
-  const [growing, whole] = [new TextDigest(), `"潮" 🌊\n${url} then (${url})`];
+  const growing = new TextDigest();
+  const whole = `"潮" 🌊\n${url} then (${url})`;
   for (let length = 1; length <= whole.length; length += 1) {
     growing.add(whole[length - 1]);
     assert.deepEqual(growing.current(), [length, digest(whole.slice(0, length))]);

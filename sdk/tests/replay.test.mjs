@@ -4,7 +4,7 @@ import assert from "node:assert/strict";
 import { readFileSync } from "node:fs";
 import { test } from "node:test";
 import { Fatal, ReplayDiverged } from "../typescript/dist/worker/errors.js";
-import { Outbox } from "../typescript/dist/worker/outbox.js";
+import { Outbox } from "../typescript/dist/worker/replay/outbox.js";
 import { begin, complete, operationOf, Server } from "./server.mjs";
 
 const CASES = JSON.parse(readFileSync(new URL("replay.json", import.meta.url), "utf8"));

@@ -1,8 +1,8 @@
-// What `watchAgents` makes of presence frames.
+// Checks how `watchAgents` turns presence frames into online and offline events.
 
 import assert from "node:assert/strict";
 import { test } from "node:test";
-import { Roster } from "../typescript/dist/client/roster.js";
+import { Roster } from "../typescript/dist/client/agents/roster.js";
 
 const sockets = (...refs) => ({ metas: refs.map((phx_ref) => ({ phx_ref, status: "online" })) });
 const shown = (changes) => changes.map(({ type, agent }) => `${agent.id} ${type}`);

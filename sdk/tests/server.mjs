@@ -1,7 +1,7 @@
-// A model of what the server keeps of one task.
+// A model of the stream, step records and log that the server stores for one task.
 
 import assert from "node:assert/strict";
-import { Replay } from "../typescript/dist/worker/replay.js";
+import { Replay } from "../typescript/dist/worker/replay/replay.js";
 
 export const overTheWire = (value) => JSON.parse(JSON.stringify(value));
 

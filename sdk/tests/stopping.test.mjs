@@ -92,7 +92,7 @@ test("middleware that calls next() twice or never fails the task", async () => {
 test("a handler's uncaught errors and exits fail only its task, while others still end the process", () => {
   const program = `
     import { spawn } from "node:child_process";
-    import { containUncaught } from "../typescript/dist/worker/uncaught.js";
+    import { containUncaught } from "../typescript/dist/worker/runtime/uncaught.js";
     import { runAttempt } from "./attempt.mjs";
     containUncaught();
     const raise = (message) => { throw new Error(message); };

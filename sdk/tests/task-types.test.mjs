@@ -4,9 +4,9 @@ import assert from "node:assert/strict";
 import { readFileSync } from "node:fs";
 import { createRequire } from "node:module";
 import { test } from "node:test";
-import { asTaskInput } from "../typescript/dist/client/inputs.js";
-import { TASK_OPTIONS, TURN_OPTIONS } from "../typescript/dist/client/options.js";
-import { decodeInput, inputSchemaOf, taskType } from "../typescript/dist/client/task-type.js";
+import { asTaskInput } from "../typescript/dist/client/typed/inputs.js";
+import { TASK_OPTIONS, TURN_OPTIONS } from "../typescript/dist/client/tasks/options.js";
+import { decodeInput, inputSchemaOf, taskType } from "../typescript/dist/client/typed/task-type.js";
 
 const ofTests = createRequire(new URL("../../tests/package.json", import.meta.url));
 const [{ z }, v, { toStandardJsonSchema }] = ["zod", "valibot", "@valibot/to-json-schema"].map((name) => ofTests(name));

@@ -2,7 +2,7 @@
 
 import assert from "node:assert/strict";
 import { test } from "node:test";
-import { historyOf } from "../../sdk/typescript/dist/client/history.js";
+import { historyOf } from "../../sdk/typescript/dist/client/history/history.js";
 import { conversations } from "../libraries/lib/histories.mjs";
 
 const ANSWER = {

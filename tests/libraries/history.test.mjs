@@ -7,7 +7,7 @@ import http from "node:http";
 import path from "node:path";
 import { json } from "node:stream/consumers";
 import { test } from "node:test";
-import { historyOf } from "../../sdk/typescript/dist/client/history.js";
+import { historyOf } from "../../sdk/typescript/dist/client/history/history.js";
 import { binary } from "../harness/server.mjs";
 import { sized } from "../harness/size.mjs";
 import { conversations, FILES } from "./lib/histories.mjs";

@@ -3,7 +3,7 @@
 import assert from "node:assert/strict";
 import { execFileSync } from "node:child_process";
 import { test } from "node:test";
-import { Records } from "../../sdk/typescript/dist/worker/records.js";
+import { Records } from "../../sdk/typescript/dist/worker/replay/records.js";
 import { readHistory } from "../../sdk/typescript/dist/worker/task.js";
 import { inRepository } from "../harness/manual.mjs";
 import { EXAMPLES } from "./lib/history-examples.mjs";

@@ -6,7 +6,7 @@ import { describe, test } from "node:test";
 import { until } from "../harness/server.mjs";
 import { onNode } from "./lib/project.mjs";
 
-const RECORDS = new URL("../../sdk/typescript/dist/worker/records.js", import.meta.url);
+const RECORDS = new URL("../../sdk/typescript/dist/worker/replay/records.js", import.meta.url);
 /** Makes a TypeScript worker omit the language, as older libraries do. Every library accepts such records. */
 const WITHOUT_LANGUAGE = `
 import { Records } from "${RECORDS}";

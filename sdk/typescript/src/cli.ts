@@ -7,7 +7,7 @@ import { hostFile, loadFile } from "./hosted/agent-file.js";
 import { errorText } from "./hosted/encoding.js";
 import { type Host, version } from "./hosted/host.js";
 import type { Fetch, Server } from "./hosted/project/server.js";
-import { containUncaughtErrors } from "./hosted/strays.js";
+import { containUncaughtErrors } from "./hosted/uncaught.js";
 
 const USAGE = `Hosts agents. MUSTER_URL and MUSTER_KEY come from the environment or ./.env.
 

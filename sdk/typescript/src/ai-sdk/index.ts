@@ -5,7 +5,7 @@
 
 import * as ai from "ai";
 import type { Json } from "../client/values.js";
-import { warn } from "../worker/attempt.js";
+import { warn } from "../worker/attempt/attempt.js";
 import { Fatal } from "../worker/errors.js";
 import type { WorkerTask } from "../worker/task.js";
 import { throwFatalIfSdkError } from "./errors.js";
@@ -18,7 +18,7 @@ import { checkedSummary, summarise, type Summary, type SummaryOptions } from "./
 import type { Cost } from "./usage.js";
 
 export type { SummaryOptions };
-export type { BilledUsage, ModelUsage } from "./stated-usage.js";
+export type { BilledUsage, ModelUsage } from "./reported-usage.js";
 
 /** The AI SDK's `runtimeContext`. */
 type Context = Record<string, unknown>;

@@ -1,16 +1,16 @@
 // Saves the AI SDK's messages at the end of a conversation turn, and loads them in the next turn.
 
 import type { ModelMessage, ToolContent } from "ai";
-import { Attachments } from "../client/attachments.js";
-import { NO_ANSWER } from "../client/exchanges.js";
-import type { History } from "../client/history.js";
-import type { FilePart } from "../client/parts.js";
-import type { Attempt } from "../worker/attempt.js";
+import { Attachments } from "../client/history/attachments.js";
+import { NO_ANSWER } from "../client/history/normalization.js";
+import type { History } from "../client/history/history.js";
+import type { FilePart } from "../client/tasks/parts.js";
+import type { Attempt } from "../worker/attempt/attempt.js";
 import { attempts, readHistory, type WorkerTask } from "../worker/task.js";
-import { transfersOf } from "../worker/uploads.js";
+import { transfersOf } from "../worker/operations/uploads.js";
 import { limitDepth } from "./calls.js";
 import { bytesAsBase64, withUrl } from "./files.js";
-import { withFiles, withPlaceholders } from "./kept-files.js";
+import { withFiles, withPlaceholders } from "./file-placeholders.js";
 
 type Item = Exclude<ModelMessage["content"], string>[number];
 

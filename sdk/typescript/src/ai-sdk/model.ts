@@ -2,12 +2,12 @@
 // response.
 
 import * as ai from "ai";
-import { acquire } from "../worker/meters.js";
+import { acquire } from "../worker/operations/usage.js";
 import { asFatal, classifyModelError } from "./errors.js";
 import { withUrl } from "./files.js";
 import { type Chunk, type Model, ResponseParts } from "./parts.js";
 import type { AgentRun } from "./run.js";
-import { ReportedUsage } from "./stated-usage.js";
+import { ReportedUsage } from "./reported-usage.js";
 import { reportUsage } from "./usage.js";
 
 /** The AI SDK's own delay before the first retry. */

@@ -4,8 +4,8 @@
 import { setImmediate as nextTurn } from "node:timers/promises";
 import type { JSONValue, StepResult, ToolContent, ToolSet, TypedToolCall } from "ai";
 import { asText, type Fields } from "../client/values.js";
-import type { Attempt } from "../worker/attempt.js";
-import { ask as askOne, type SendQuestion } from "../worker/questions.js";
+import type { Attempt } from "../worker/attempt/attempt.js";
+import { ask as askOne, type SendQuestion } from "../worker/operations/questions.js";
 import type { ModelOutput } from "./files.js";
 import type { AgentRun } from "./run.js";
 

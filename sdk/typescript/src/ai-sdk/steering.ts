@@ -4,8 +4,8 @@
 // a replay passes them to the same request. The server starts a new turn for any message that no step has written.
 
 import type { ModelMessage } from "ai";
-import type { Attempt } from "../worker/attempt.js";
-import { readSteering } from "../worker/waits.js";
+import type { Attempt } from "../worker/attempt/attempt.js";
+import { readSteering } from "../worker/operations/waits.js";
 import type { AgentRun } from "./run.js";
 
 export class Steering {

@@ -1,7 +1,7 @@
 // Replaces the older messages of a long conversation with a rolling summary.
 
 import type { LanguageModel, ModelMessage, UserModelMessage } from "ai";
-import { warnOfUnknown } from "../client/options.js";
+import { warnOfUnknown } from "../client/tasks/options.js";
 import { Fatal } from "../worker/errors.js";
 
 const AFTER_TURNS = 12;

@@ -2,7 +2,7 @@
 
 import type { Tool, ToolExecutionOptions, ToolSet } from "ai";
 import { asText } from "../client/values.js";
-import { encodeResult } from "../worker/encoding.js";
+import { encodeResult } from "../worker/replay/encoding.js";
 import { asJson, displayable } from "./calls.js";
 import { asFatal, errorOf, type Outcome, outcomeOf, valueOf } from "./errors.js";
 import { filesOf, type ModelOutput, withUrl } from "./files.js";

@@ -1,11 +1,11 @@
 // Reports the tokens and the cost of a model request to Muster.
 
-import type { Amount } from "../client/options.js";
-import { warnOnce } from "../worker/attempt.js";
+import type { Amount } from "../client/tasks/options.js";
+import { warnOnce } from "../worker/attempt/attempt.js";
 import { Fatal } from "../worker/errors.js";
-import { use } from "../worker/meters.js";
+import { use } from "../worker/operations/usage.js";
 import type { AgentRun } from "./run.js";
-import type { BilledUsage, ReportedUsage } from "./stated-usage.js";
+import type { BilledUsage, ReportedUsage } from "./reported-usage.js";
 
 /** A function that receives the model name and the token usage, and returns the cost of the request. */
 export type Cost = (model: string, usage: BilledUsage) => Amount | null | undefined;

@@ -2,7 +2,7 @@
 // the conversation. assistant-ui sends only the messages of the visible branch, so the rest comes from its tree of all
 // messages.
 
-import type { RunMessage } from "../ag-ui/door.js";
+import type { RunMessage } from "../ag-ui/endpoint.js";
 import { InvalidRequest } from "../client/errors.js";
 
 /** The AG-UI endpoint starts the id of each message in an answer with the id of its task. */

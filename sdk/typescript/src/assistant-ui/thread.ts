@@ -3,8 +3,8 @@
 
 import { HttpAgent } from "@ag-ui/client";
 import type { AgUiAssistantRuntime } from "@assistant-ui/react-ag-ui";
-import { requestConversation, asResponse, eventsOf, openRun, type RunEvent, type RunInput } from "../ag-ui/door.js";
-import { backOff, pathOf } from "../client/api.js";
+import { requestConversation, asResponse, eventsOf, openRun, type RunEvent, type RunInput } from "../ag-ui/endpoint.js";
+import { backOff, pathOf } from "../client/http/api.js";
 import { Unavailable } from "../client/errors.js";
 import { asError } from "../react/live.js";
 import type { PendingRequest } from "../react/responses.js";

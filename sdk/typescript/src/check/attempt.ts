@@ -1,15 +1,15 @@
 // A read-only attempt for `muster-agents check`. It replays a task's step records with new handler code, runs no step,
 // sends nothing, and stops where the records end.
 
-import { Api } from "../client/api.js";
+import { Api } from "../client/http/api.js";
 import { MusterError } from "../client/errors.js";
 import type { Part } from "../client/values.js";
-import { Attempt } from "../worker/attempt.js";
+import { Attempt } from "../worker/attempt/attempt.js";
 import { ReplayDiverged } from "../worker/errors.js";
-import type { Output } from "../worker/outbox.js";
-import { isFinished, isOpen, ROOT, STARTED_CHILD_PREFIX, type StepRecord } from "../worker/records.js";
-import type { Operation, Scope, Wait } from "../worker/scope.js";
-import type { Claim, UsageResponse } from "../worker/transport.js";
+import type { Output } from "../worker/replay/outbox.js";
+import { isFinished, isOpen, ROOT, STARTED_CHILD_PREFIX, type StepRecord } from "../worker/replay/records.js";
+import type { Operation, Scope, Wait } from "../worker/replay/scope.js";
+import type { Claim, UsageResponse } from "../worker/attempt/transport.js";
 
 /** How long a worker keeps a waiting task before parking it. Meanwhile other branches continue and short sleeps end. */
 const HOLD_MS = 2_000;

@@ -4,7 +4,7 @@
 import { Conflict, NotFound, Unauthorized, Unavailable } from "../client/errors.js";
 import { type Part, textOf } from "../client/values.js";
 import { isFatal, ReplayDiverged, Retry } from "../worker/errors.js";
-import { isOpen, ROOT, type StepRecord } from "../worker/records.js";
+import { isOpen, ROOT, type StepRecord } from "../worker/replay/records.js";
 import { type CheckAttempt, hasFunction } from "./attempt.js";
 
 /**

@@ -1,13 +1,13 @@
 // Checks whether handlers can resume the tasks that are parked (waiting without a worker) on a server.
 
-import { pathOf } from "../client/api.js";
+import { pathOf } from "../client/http/api.js";
 import { InvalidRequest, NotFound } from "../client/errors.js";
 import type { Part } from "../client/values.js";
-import { callHandler, type Registration } from "../worker/consumer.js";
-import { canonicalName } from "../worker/terms.js";
+import { callHandler, type Registration } from "../worker/runtime/consumer.js";
+import { canonicalName } from "../worker/runtime/pricing.js";
 import { createWorkerTask } from "../worker/task.js";
-import type { Claim } from "../worker/transport.js";
-import { tolerateInterruptions } from "../worker/uncaught.js";
+import type { Claim } from "../worker/attempt/transport.js";
+import { tolerateInterruptions } from "../worker/runtime/uncaught.js";
 import { type AddedSteps, CheckAttempt, type ReadOnlyApi } from "./attempt.js";
 import { type Finding, judge, OK, RESUMED, unreadable, unserved } from "./findings.js";
 

@@ -1,17 +1,17 @@
 // `muster-agents/client`: submits tasks and reads their answers. It needs only `fetch`, and a WebSocket for `watchAgents`.
 
-import type { Analytics, AnalyticsOptions, Balance, Team } from "./accounts.js";
-import { Api, type ConnectionOptions, pathOf } from "./api.js";
-import { Conversation } from "./conversation.js";
-import { declare } from "./declarations.js";
-import { type AgentSummary, discover, type DiscoveredAgent, type DiscoverOptions } from "./discovery.js";
+import type { Analytics, AnalyticsOptions, Balance, Team } from "./agents/accounts.js";
+import { Api, type ConnectionOptions, pathOf } from "./http/api.js";
+import { Conversation } from "./tasks/conversation.js";
+import { declare } from "./tasks/declarations.js";
+import { type AgentSummary, discover, type DiscoveredAgent, type DiscoverOptions } from "./agents/discovery.js";
 import { NotFound, Unauthorized } from "./errors.js";
-import type { FileLike, StoredFile } from "./file-values.js";
-import { sendMessage } from "./messaging.js";
-import type { Tags, TaskOptions, TurnOptions } from "./options.js";
-import { watchAgents, type WatchOptions } from "./presence.js";
-import type { AgentChange } from "./roster.js";
-import type { Rule, RuleView } from "./rules.js";
+import type { FileLike, StoredFile } from "./files/file-values.js";
+import { sendMessage } from "./agents/messaging.js";
+import type { Tags, TaskOptions, TurnOptions } from "./tasks/options.js";
+import { watchAgents, type WatchOptions } from "./agents/presence.js";
+import type { AgentChange } from "./agents/roster.js";
+import type { Rule, RuleView } from "./tasks/rules.js";
 import {
   deleteSchedule,
   listSchedules,
@@ -21,8 +21,8 @@ import {
   type ScheduleRun,
   type ScheduleTerms,
   type ScheduleView,
-} from "./schedules.js";
-import type { Accepted, Parsed, Schema } from "./schema.js";
+} from "./tasks/schedules.js";
+import type { Accepted, Parsed, Schema } from "./typed/schema.js";
 import {
   bulk,
   type BulkOptions,
@@ -35,33 +35,33 @@ import {
   type QuestionFilter,
   type TaskFilter,
   type TaskListOptions,
-} from "./selection.js";
-import { taskRequest } from "./submission.js";
-import { resolveTarget, agentId, type AgentTarget, type Deal, type Target, withProviderId } from "./targets.js";
-import { TaskHandle } from "./task-handle.js";
-import type { TaskType } from "./task-type.js";
-import { type FileData, type FileUrlOptions, Transfers, type UploadOptions } from "./transfers.js";
-import { explicitEntries, explicitOptions } from "./unset-values.js";
-import { type UsageQuery, type UsageSum, usageSums } from "./usage.js";
+} from "./tasks/selection.js";
+import { taskRequest } from "./tasks/submission.js";
+import { resolveTarget, agentId, type AgentTarget, type Deal, type Target, withProviderId } from "./tasks/targets.js";
+import { TaskHandle } from "./tasks/task-handle.js";
+import type { TaskType } from "./typed/task-type.js";
+import { type FileData, type FileUrlOptions, Transfers, type UploadOptions } from "./files/transfers.js";
+import { explicitEntries, explicitOptions } from "./tasks/unset-values.js";
+import { type UsageQuery, type UsageSum, usageSums } from "./tasks/usage.js";
 import { type ConversationView, type Fields, type OpenQuestion, randomKey, type TaskView } from "./values.js";
 
 export * from "./errors.js";
 export type { AgentChange, AgentSummary, AgentTarget, Deal, DiscoveredAgent, DiscoverOptions, Target, WatchOptions };
 export type { Analytics, AnalyticsOptions, Balance, Team };
-export type { HistoryFiles } from "./attachments.js";
-export type { Attachment, TaskFile } from "./file-values.js";
+export type { HistoryFiles } from "./history/attachments.js";
+export type { Attachment, TaskFile } from "./files/file-values.js";
 export type { FileData, FileLike, FileUrlOptions, StoredFile, UploadOptions };
-export type { History, HistoryMessage } from "./history.js";
-export type * from "./parts.js";
-export type { KeyFunction } from "./settings.js";
-export type { ReadOptions } from "./task-handle.js";
-export { type TaskSchemas, taskType } from "./task-type.js";
+export type { History, HistoryMessage } from "./history/history.js";
+export type * from "./tasks/parts.js";
+export type { KeyFunction } from "./http/settings.js";
+export type { ReadOptions } from "./tasks/task-handle.js";
+export { type TaskSchemas, taskType } from "./typed/task-type.js";
 export type { Question, StepView, TaskStatus, Turn } from "./values.js";
 export type { ConversationView, OpenQuestion, QuestionFilter, TaskListOptions };
 export type { ConnectionOptions, Conversation, TaskHandle, TaskOptions, TaskType, TurnOptions };
-export type { Amounts } from "./options.js";
+export type { Amounts } from "./tasks/options.js";
 export type { ScheduleOwner, ScheduleRun, ScheduleTerms, ScheduleView };
-export type { TaskUsage, UsageQuery, UsageSum } from "./usage.js";
+export type { TaskUsage, UsageQuery, UsageSum } from "./tasks/usage.js";
 export type { BulkOptions, BulkResult, NotifyOptions, Rule, RuleView, Tags, TaskFilter, TaskView };
 
 /** The options of `submit`. To use `context`, `if_busy` or `previous_task_id`, you must also pass `conversation`. */

@@ -1,6 +1,6 @@
 // The types of the API's JSON documents, and small helpers for JSON values.
 
-import type { Part } from "./parts.js";
+import type { Part } from "./tasks/parts.js";
 
 export type { Part };
 

@@ -3,12 +3,12 @@
 
 import { type AbstractAgent, type BaseEvent, HttpAgent, type RunAgentInput } from "@ag-ui/client";
 import { Observable } from "rxjs";
-import { requestConversation, asResponse, type RunInput } from "../ag-ui/door.js";
+import { requestConversation, asResponse, type RunInput } from "../ag-ui/endpoint.js";
 import { InvalidRequest, Unauthorized } from "../client/errors.js";
-import { findUrl } from "../client/settings.js";
+import { findUrl } from "../client/http/settings.js";
 import { randomKey, type Turn } from "../client/values.js";
 import { UserClient } from "../react/user-client.js";
-import { runWithReconnects } from "./rejoining.js";
+import { runWithReconnects } from "./reconnect.js";
 
 const ENDED = ["completed", "failed", "cancelled"];
 

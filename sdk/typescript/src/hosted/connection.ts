@@ -4,7 +4,7 @@
 import { checkSize, messageField, type WSMessage } from "./encoding.js";
 import type { Caller, ListedConnection } from "./frames.js";
 import type { Instance } from "./instance.js";
-import { encodeConnectionState, decodeConnectionState } from "./kept-values.js";
+import { encodeConnectionState, decodeConnectionState } from "./stored-state.js";
 
 const STATE_BYTES_MAX = 16 * 1024;
 export const REASON_BYTES_MAX = 123;

@@ -2,17 +2,17 @@
 
 import { createRequire } from "node:module";
 import { type AgentClass, announcementOf, hostedClasses } from "./classes.js";
-import { Api } from "../client/api.js";
-import { Key, type KeyFunction, setting } from "../client/settings.js";
+import { Api } from "../client/http/api.js";
+import { Key, type KeyFunction, setting } from "../client/http/settings.js";
 import { json } from "./encoding.js";
 import type { CountedFrame, Frame } from "./frames.js";
 import { Instance } from "./instance.js";
 import { Link } from "./link.js";
-import { ServerRequests } from "./questions.js";
+import { ServerRequests } from "./server-requests.js";
 import { Namespace, setDefaultRequests } from "./remote.js";
 import type { InstanceRun, HostServices } from "./run.js";
 import { loadEngine } from "./sql/engine.js";
-import { containUncaughtErrors } from "./strays.js";
+import { containUncaughtErrors } from "./uncaught.js";
 import { Tunnels } from "./tunnels.js";
 
 export const { version } = createRequire(import.meta.url)("../../package.json") as { version: string };

@@ -15,7 +15,7 @@ import type { Reply } from "./reply.js";
 import { InstanceRun, type HostServices, SLEEP_AFTER_MS } from "./run.js";
 import { SharedState } from "./shared-state.js";
 import { Timers } from "./timers.js";
-import type { Attempt } from "../worker/attempt.js";
+import type { Attempt } from "../worker/attempt/attempt.js";
 
 export class Instance extends InstanceRun {
   readonly clients = new Clients(this);

@@ -3,15 +3,15 @@
 
 import type { Socket } from "node:net";
 import WebSocket from "ws";
-import { encodeBatch } from "./batch.js";
-import { describeRejection } from "../client/handshake.js";
-import { socketOptions } from "../client/network.js";
-import type { Key } from "../client/settings.js";
+import { encodeBatch } from "./frame-batch.js";
+import { describeRejection } from "../client/http/handshake-errors.js";
+import { socketOptions } from "../client/http/network.js";
+import type { Key } from "../client/http/settings.js";
 import { Deferred } from "../deferred.js";
 import { checkSize, json } from "./encoding.js";
 import type { CountedFrame, Frame, IncomingFrame } from "./frames.js";
-import { FrameBuffer } from "./outbox.js";
-import { sizesOf } from "./sizes.js";
+import { FrameBuffer } from "./frame-buffer.js";
+import { sizesOf } from "./size-limits.js";
 
 /** Both timeouts are shorter than Muster's, so that an instance has ended here before it starts elsewhere. */
 const RESUME_WITHIN_MS = 1_500;

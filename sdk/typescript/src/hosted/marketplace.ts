@@ -1,21 +1,21 @@
 // Delivers the tasks and notifications of the host's agent account to an instance's `onTask` and `onNotice` hooks.
 
-import { pathOf } from "../client/api.js";
+import { pathOf } from "../client/http/api.js";
 import { Unavailable } from "../client/errors.js";
-import type { WorkerPart } from "../client/parts.js";
-import type { AgentTarget } from "../client/targets.js";
+import type { WorkerPart } from "../client/tasks/parts.js";
+import type { AgentTarget } from "../client/tasks/targets.js";
 import type { Fields, TaskView } from "../client/values.js";
 import { checkSize, opaqueJson } from "./encoding.js";
 import type { Frame, TaskRecord } from "./frames.js";
 import type { Instance } from "./instance.js";
 import type { Reply } from "./reply.js";
 import { awaitRecordSupport, TaskTransport } from "./task-transport.js";
-import { Attempt } from "../worker/attempt.js";
+import { Attempt } from "../worker/attempt/attempt.js";
 import { Fatal } from "../worker/errors.js";
-import type { RecordPage } from "../worker/outcomes.js";
-import { supervise } from "../worker/supervisor.js";
+import type { RecordPage } from "../worker/attempt/outcomes.js";
+import { supervise } from "../worker/attempt/supervisor.js";
 import { outputOf, createWorkerTask, type WorkerTask } from "../worker/task.js";
-import type { Claim } from "../worker/transport.js";
+import type { Claim } from "../worker/attempt/transport.js";
 
 const CHUNK_BYTES_MAX = 64 * 1024;
 

@@ -9,7 +9,7 @@ import { decodeBytes } from "./encoding.js";
 import type { FrameContent, HeaderList } from "./frames.js";
 import { STATUSES_WITHOUT_BODY, toHeaders } from "./http.js";
 import { AgentId, toKebabCase } from "./names.js";
-import { AskError, type ServerRequest, type ServerRequests } from "./questions.js";
+import { AskError, type ServerRequest, type ServerRequests } from "./server-requests.js";
 import { retry, type RetryOptions } from "./retry.js";
 
 /**

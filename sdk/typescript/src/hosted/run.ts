@@ -2,14 +2,14 @@
 // `stopped` frame. This base class serves both agents and Durable Objects. It orders their output after their database
 // writes, and tracks when they are idle.
 
-import type { Api } from "../client/api.js";
+import type { Api } from "../client/http/api.js";
 import { errorText, json } from "./encoding.js";
 import type { Frame, InstanceEvent, InstanceFrame, ListedConnection } from "./frames.js";
 import type { HostOptions } from "./host.js";
 import type { Link } from "./link.js";
-import { AskError, type ServerRequest, type ServerRequests } from "./questions.js";
+import { AskError, type ServerRequest, type ServerRequests } from "./server-requests.js";
 import { Reply } from "./reply.js";
-import type { SizeLimits } from "./sizes.js";
+import type { SizeLimits } from "./size-limits.js";
 import { Database, type Dialect } from "./sql/database.js";
 
 export const SLEEP_AFTER_MS = 30_000;

@@ -4,7 +4,7 @@
 import type { Connection } from "./connection.js";
 import { eventContexts } from "./context.js";
 import type { Instance } from "./instance.js";
-import { encodeSharedState } from "./kept-values.js";
+import { encodeSharedState } from "./stored-state.js";
 import type { Reply } from "./reply.js";
 
 const READONLY = "Connection is readonly";

@@ -4,16 +4,16 @@
 import { randomUUID } from "node:crypto";
 import { TASK_SLOTS } from "./classes.js";
 import { setTimeout as sleep } from "node:timers/promises";
-import { type Api, pathOf } from "../client/api.js";
+import { type Api, pathOf } from "../client/http/api.js";
 import { MusterError } from "../client/errors.js";
 import type { Fields, TaskView } from "../client/values.js";
 import { errorText, stringify } from "./encoding.js";
 import type { Instance } from "./instance.js";
 import type { Reply } from "./reply.js";
-import { type Attempt, warn } from "../worker/attempt.js";
+import { type Attempt, warn } from "../worker/attempt/attempt.js";
 import { Retry } from "../worker/errors.js";
-import { reasonOfStatus, type StopReason } from "../worker/stop-reason.js";
-import { type Action, sendByRest, type Transport } from "../worker/transport.js";
+import { reasonOfStatus, type StopReason } from "../worker/attempt/stop-reason.js";
+import { type Action, sendByRest, type Transport } from "../worker/attempt/transport.js";
 
 /** Larger chunks go by REST, to stay within the connection's size limit for a value. */
 const PART_BYTES_MAX = 512 * 1024;

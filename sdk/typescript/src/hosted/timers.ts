@@ -5,7 +5,7 @@ import { requireMethod } from "./callable.js";
 import { stringify } from "./encoding.js";
 import type { Frame, TimerEntry } from "./frames.js";
 import type { Instance } from "./instance.js";
-import type { ServerRequest } from "./questions.js";
+import type { ServerRequest } from "./server-requests.js";
 import { withDefaults } from "./retry.js";
 import { payloadOf, type ScheduleOptions, toQueueItem, toSchedule } from "./schedule.js";
 

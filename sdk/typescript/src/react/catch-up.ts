@@ -2,7 +2,7 @@
 // when the conversation's events report a change.
 
 import type { ChatStatus, UIMessage } from "ai";
-import { pathOf } from "../client/api.js";
+import { pathOf } from "../client/http/api.js";
 import { Unavailable } from "../client/errors.js";
 import type { Turn } from "../client/values.js";
 import { addressOf, sendErrors } from "./chat-options.js";

@@ -1,7 +1,7 @@
 // Lists the user's conversations, and keeps the list up to date with long polling.
 
 import { useCallback, useMemo, useState } from "react";
-import { pathOf } from "../client/api.js";
+import { pathOf } from "../client/http/api.js";
 import { NotFound } from "../client/errors.js";
 import type { ConversationView } from "../client/values.js";
 import { type LiveStatus, LOADED, LOADING, pause, repeat, type Update, useLive, whileVisible } from "./live.js";

@@ -1,7 +1,7 @@
 // Provides a signed URL at which a page can show a stored file, and renews it before it expires.
 
 import { useCallback } from "react";
-import { pathOf } from "../client/api.js";
+import { pathOf } from "../client/http/api.js";
 import { type LiveStatus, LOADED, LOADING, pause, repeat, type Update, useLive } from "./live.js";
 import type { UserClient } from "./user-client.js";
 

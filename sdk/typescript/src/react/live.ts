@@ -1,7 +1,7 @@
 // Helpers for the hooks, which all keep their state up to date with a loop that runs while the component is mounted.
 
 import { useEffect, useState } from "react";
-import { backOff } from "../client/api.js";
+import { backOff } from "../client/http/api.js";
 import { Unavailable } from "../client/errors.js";
 
 /**

@@ -2,7 +2,7 @@
 
 import { TaskFailed } from "../client/errors.js";
 import { type Json, type Part, type Question, type TaskStatus, textOf } from "../client/values.js";
-import { type Chunk, PartMerger } from "./fold.js";
+import { type Chunk, PartMerger } from "./part-merger.js";
 
 /** The output that a task and its child tasks have produced so far. */
 export interface TaskProgress {

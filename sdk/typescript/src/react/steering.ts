@@ -1,6 +1,6 @@
 // Sends a steering message (extra user input for a running task) to the turn that is running in a conversation.
 
-import { pathOf } from "../client/api.js";
+import { pathOf } from "../client/http/api.js";
 import { MusterError, NotFound } from "../client/errors.js";
 import { randomKey, type Turn } from "../client/values.js";
 import { withRetries, type UserClient } from "./user-client.js";

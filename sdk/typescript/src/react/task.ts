@@ -2,10 +2,10 @@
 // Its descendants are polled in rotation, because a connection for each would exhaust the browser's limit.
 
 import { useCallback, useMemo } from "react";
-import { pathOf } from "../client/api.js";
+import { pathOf } from "../client/http/api.js";
 import { InvalidRequest, MusterError, NotFound } from "../client/errors.js";
 import { randomKey, type Turn } from "../client/values.js";
-import type { Chunk } from "./fold.js";
+import type { Chunk } from "./part-merger.js";
 import { type LiveStatus, LOADED, LOADING, pause, repeat, type Update, useLive } from "./live.js";
 import { Progress, type StreamPage, type TaskProgress } from "./progress.js";
 import { interrupted } from "./responses.js";

@@ -1,7 +1,7 @@
 // Caches an end user's token until it expires or Muster rejects it.
 
 import { MusterError, Unavailable } from "../client/errors.js";
-import { Key, type KeyFunction } from "../client/settings.js";
+import { Key, type KeyFunction } from "../client/http/settings.js";
 
 /**
  * A token is replaced this long before it expires, because Muster rate-limits an IP address whose requests are

@@ -1,9 +1,9 @@
 // Sends the requests of one end user, and renews the user's token when necessary.
 
-import { backOff, headersWith } from "../client/api.js";
+import { backOff, headersWith } from "../client/http/api.js";
 import { Unauthorized, Unavailable } from "../client/errors.js";
 import { Client } from "../client/index.js";
-import { findUrl, type KeyFunction } from "../client/settings.js";
+import { findUrl, type KeyFunction } from "../client/http/settings.js";
 import { PendingRequest } from "./responses.js";
 import { Token } from "./token.js";
 

@@ -1,7 +1,7 @@
 // Creates agents with separate owners for a test.
 
 import { randomBytes } from "node:crypto";
-import { Api } from "../client/api.js";
+import { Api } from "../client/http/api.js";
 import { Client } from "../client/index.js";
 
 /**

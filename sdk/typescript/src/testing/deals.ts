@@ -1,7 +1,7 @@
 // Tells the test kit when a task that waits for a negotiation or a vote will get its next event.
 
-import type { Api } from "../client/api.js";
-import { readNegotiation } from "../worker/negotiator.js";
+import type { Api } from "../client/http/api.js";
+import { readNegotiation } from "../worker/deals/negotiation-moves.js";
 
 /**
  * Returns when the negotiation or vote expires, or 0 if an event is already on its way. `api` must have the key of the

@@ -4,8 +4,8 @@ import { setTimeout as sleep } from "node:timers/promises";
 import { isDeepStrictEqual } from "node:util";
 import { ReadOnlyApi } from "../check/attempt.js";
 import { Check, type CheckedTask } from "../check/index.js";
-import { toDecimal, toMicros } from "../client/amounts.js";
-import { Api } from "../client/api.js";
+import { toDecimal, toMicros } from "../client/agents/amounts.js";
+import { Api } from "../client/http/api.js";
 import {
   Client,
   NotFound,
@@ -16,12 +16,12 @@ import {
   type TaskHandle,
   type Team,
 } from "../client/index.js";
-import type { Amount } from "../client/options.js";
-import type { Accepted, Parsed, Schema } from "../client/schema.js";
-import type { TaskType } from "../client/task-type.js";
+import type { Amount } from "../client/tasks/options.js";
+import type { Accepted, Parsed, Schema } from "../client/typed/schema.js";
+import type { TaskType } from "../client/typed/task-type.js";
 import type { Json, Part, Question } from "../client/values.js";
-import { now, clockOffset } from "../worker/clock.js";
-import type { Handler } from "../worker/consumer.js";
+import { now, clockOffset } from "../worker/attempt/clock.js";
+import type { Handler } from "../worker/runtime/consumer.js";
 import { awaitedLater } from "../worker/errors.js";
 import type { Worker } from "../worker/worker.js";
 import { createAgent, newSigningKey, openToEverybody, type TestAgent } from "./agents.js";

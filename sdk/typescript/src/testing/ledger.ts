@@ -1,7 +1,7 @@
 // Reads agents' balances for the test kit, to find what a run has paid and to undo it.
 
-import { toDecimal, toMicros } from "../client/amounts.js";
-import type { Api } from "../client/api.js";
+import { toDecimal, toMicros } from "../client/agents/amounts.js";
+import type { Api } from "../client/http/api.js";
 import { randomKey } from "../client/values.js";
 
 interface Row {

@@ -1,15 +1,15 @@
 // The test kit's worker. It parks (releases) a task as soon as it waits, can replace steps with mocks, and simulates
 // crashes.
 
-import type { Api } from "../client/api.js";
+import type { Api } from "../client/http/api.js";
 import type { Fields } from "../client/values.js";
-import { now } from "../worker/clock.js";
-import { Consumer } from "../worker/consumer.js";
-import { DEAL_PREFIX } from "../worker/events.js";
-import type { AgentEvent } from "../worker/outcomes.js";
-import type { StepRecord } from "../worker/records.js";
-import { workerName, type WorkerSettings, type WorkerOptions } from "../worker/settings.js";
-import type { Action, Claim } from "../worker/transport.js";
+import { now } from "../worker/attempt/clock.js";
+import { Consumer } from "../worker/runtime/consumer.js";
+import { DEAL_PREFIX } from "../worker/operations/events.js";
+import type { AgentEvent } from "../worker/attempt/outcomes.js";
+import type { StepRecord } from "../worker/replay/records.js";
+import { workerName, type WorkerSettings, type WorkerOptions } from "../worker/runtime/settings.js";
+import type { Action, Claim } from "../worker/attempt/transport.js";
 import { Worker } from "../worker/worker.js";
 import { nextDealEventMs } from "./deals.js";
 

@@ -2,7 +2,7 @@
 
 import { inspect } from "node:util";
 import { MusterError, TaskFailed, Unavailable } from "../client/errors.js";
-import { TypeMismatch } from "../client/task-type.js";
+import { TypeMismatch } from "../client/typed/task-type.js";
 import { asText } from "../client/values.js";
 
 const ERROR_CHARS_MAX = 6_000;

@@ -1,38 +1,46 @@
 // Defines the `task` object that a handler receives, and connects each of its methods to the operation that implements
 // it.
 
-import { pathOf } from "../client/api.js";
-import { Attachments, type HistoryFiles } from "../client/attachments.js";
-import type { DiscoveredAgent, DiscoverOptions } from "../client/discovery.js";
-import { type FileLike, filesOf, type StoredFile, type TaskFile } from "../client/file-values.js";
-import { type History, historyOf } from "../client/history.js";
-import type { Amount } from "../client/options.js";
-import type { WorkerPart } from "../client/parts.js";
-import type { ScheduleTerms, ScheduleView } from "../client/schedules.js";
-import type { Accepted, Parsed, Schema } from "../client/schema.js";
-import type { AgentTarget, Deal, Target } from "../client/targets.js";
-import type { TaskType } from "../client/task-type.js";
-import type { FileData, FileUrlOptions, UploadOptions } from "../client/transfers.js";
+import { pathOf } from "../client/http/api.js";
+import { Attachments, type HistoryFiles } from "../client/history/attachments.js";
+import type { DiscoveredAgent, DiscoverOptions } from "../client/agents/discovery.js";
+import { type FileLike, filesOf, type StoredFile, type TaskFile } from "../client/files/file-values.js";
+import { type History, historyOf } from "../client/history/history.js";
+import type { Amount } from "../client/tasks/options.js";
+import type { WorkerPart } from "../client/tasks/parts.js";
+import type { ScheduleTerms, ScheduleView } from "../client/tasks/schedules.js";
+import type { Accepted, Parsed, Schema } from "../client/typed/schema.js";
+import type { AgentTarget, Deal, Target } from "../client/tasks/targets.js";
+import type { TaskType } from "../client/typed/task-type.js";
+import type { FileData, FileUrlOptions, UploadOptions } from "../client/files/transfers.js";
 import { asText, type Fields, isFields, type Json, type Part } from "../client/values.js";
-import type { Attempt } from "./attempt.js";
-import { deleteSchedule, post, type PostOptions, schedule, schedules, setTitle, start } from "./background.js";
-import { call, type CallOptions, map, type MapOptions, type MapResult } from "./calls.js";
-import { charge } from "./charges.js";
-import { type Cleanup, defer, type DeferOptions, outcomeOf, type TaskOutcome } from "./cleanups.js";
-import { checkedDepth, checkedJson, checkedString } from "./encoding.js";
+import type { Attempt } from "./attempt/attempt.js";
+import {
+  deleteSchedule,
+  post,
+  type PostOptions,
+  schedule,
+  schedules,
+  setTitle,
+  start,
+} from "./operations/background.js";
+import { call, type CallOptions, map, type MapOptions, type MapResult } from "./operations/calls.js";
+import { charge } from "./deals/charges.js";
+import { type Cleanup, defer, type DeferOptions, outcomeOf, type TaskOutcome } from "./operations/cleanups.js";
+import { checkedDepth, checkedJson, checkedString } from "./replay/encoding.js";
 import { awaitedLater, Fatal } from "./errors.js";
-import { receive, type ReceiveOptions, type TaskEvent, url } from "./events.js";
-import { discover, publish, send } from "./messaging.js";
-import { negotiate, type NegotiateOptions } from "./negotiations.js";
-import { ask } from "./questions.js";
-import { acquire, use, type UsedAmounts } from "./meters.js";
-import { race } from "./races.js";
-import { keepState, readState } from "./states.js";
-import { currentStep, idempotencyKey, step, type StepOptions } from "./steps.js";
-import type { StopReason } from "./stop-reason.js";
-import { transfersOf, upload } from "./uploads.js";
-import { vote, type VoteOptions } from "./votes.js";
-import { messages, sleep } from "./waits.js";
+import { receive, type ReceiveOptions, type TaskEvent, url } from "./operations/events.js";
+import { discover, publish, send } from "./operations/messaging.js";
+import { negotiate, type NegotiateOptions } from "./deals/negotiations.js";
+import { ask } from "./operations/questions.js";
+import { acquire, use, type UsedAmounts } from "./operations/usage.js";
+import { race } from "./operations/races.js";
+import { keepState, readState } from "./operations/turn-states.js";
+import { currentStep, idempotencyKey, step, type StepOptions } from "./operations/steps.js";
+import type { StopReason } from "./attempt/stop-reason.js";
+import { transfersOf, upload } from "./operations/uploads.js";
+import { vote, type VoteOptions } from "./deals/votes.js";
+import { messages, sleep } from "./operations/waits.js";
 
 /** The options of `ask` and `approve`. */
 export interface QuestionOptions<Answer> {

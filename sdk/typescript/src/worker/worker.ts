@@ -1,10 +1,10 @@
 // The `Worker` class, which registers handlers, connects to the server, and shuts down gracefully on a signal.
 
 import { setTimeout as sleep } from "node:timers/promises";
-import { Api } from "../client/api.js";
+import { Api } from "../client/http/api.js";
 import { MusterError, Unauthorized } from "../client/errors.js";
-import { type Amount, warnOfUnknown } from "../client/options.js";
-import type { Schema } from "../client/schema.js";
+import { type Amount, warnOfUnknown } from "../client/tasks/options.js";
+import type { Schema } from "../client/typed/schema.js";
 import {
   type AnySchema,
   inputSchemaOf,
@@ -13,7 +13,7 @@ import {
   type TaskSchemas,
   type TaskType,
   taskType,
-} from "../client/task-type.js";
+} from "../client/typed/task-type.js";
 import type { Json } from "../client/values.js";
 import {
   Consumer,
@@ -22,18 +22,18 @@ import {
   type Registration,
   type TypedHandler,
   withType,
-} from "./consumer.js";
-import type { Middleware } from "./middleware.js";
+} from "./runtime/consumer.js";
+import type { Middleware } from "./runtime/middleware.js";
 import { Notifier } from "./notifier.js";
-import { type WorkerSettings, settingsOf, type WorkerOptions } from "./settings.js";
-import { Signer } from "./signing.js";
+import { type WorkerSettings, settingsOf, type WorkerOptions } from "./runtime/settings.js";
+import { Signer } from "./deals/signing.js";
 import type { WorkerTask } from "./task.js";
-import { type CapabilityOptions, declareHandlers, withPricing } from "./terms.js";
-import { answersOffers, asTrigger, type OfferInput } from "./triggers.js";
-import { containUncaught } from "./uncaught.js";
-import { InterruptedHandlers } from "./unwinding.js";
-import type { VoteInput } from "./votes.js";
-import { Watchdog } from "./watchdog.js";
+import { type CapabilityOptions, declareHandlers, withPricing } from "./runtime/pricing.js";
+import { answersOffers, asTrigger, type OfferInput } from "./runtime/triggers.js";
+import { containUncaught } from "./runtime/uncaught.js";
+import { InterruptedHandlers } from "./runtime/interrupted-handlers.js";
+import type { VoteInput } from "./deals/votes.js";
+import { Watchdog } from "./runtime/watchdog.js";
 
 /** The server's limit on the slots of one connection. */
 const SLOTS_MAX = 100;

@@ -5,7 +5,7 @@ import path from "node:path";
 import { Readable } from "node:stream";
 import ignore from "ignore";
 import { lookup } from "mrmime";
-import { readText } from "../../client/env-file.js";
+import { readText } from "../../client/http/env-file.js";
 import { warn } from "./bindings.js";
 import { type AssetsConfig, type Config, readConfig } from "./config.js";
 

@@ -6,7 +6,7 @@ import { parse as parseDotenv } from "dotenv";
 import { expand } from "dotenv-expand";
 import { type ParseError, parse as parseJsonc, printParseErrorCode } from "jsonc-parser";
 import { parse as parseToml } from "smol-toml";
-import { readText } from "../../client/env-file.js";
+import { readText } from "../../client/http/env-file.js";
 import { isPlain } from "../clone.js";
 import { errorText } from "../encoding.js";
 

@@ -1,0 +1,91 @@
+// Sends an end user's requests to Muster's AG-UI endpoint, for the assistant-ui and CopilotKit adapters. A run is one
+// AG-UI request with its stream of events.
+
+import { pathOf } from "../client/http/api.js";
+import { NotFound } from "../client/errors.js";
+import { type PendingRequest, interrupted } from "../react/responses.js";
+import { withRetries, type UserClient } from "../react/user-client.js";
+
+export interface RunEvent {
+  type: string;
+  [field: string]: unknown;
+}
+
+export interface RunMessage {
+  id: string;
+  role: string;
+}
+
+export interface RunInput {
+  threadId: string;
+  runId: string;
+  messages: RunMessage[];
+  resume?: unknown[];
+}
+
+/** Resolves once the server has accepted the run. Retrying is safe, because the server recognises a run by its id. */
+export async function openRun(client: UserClient, target: string, input: RunInput): Promise<PendingRequest> {
+  const options = { method: "POST", body: input, accept: "text/event-stream" };
+  const request = await withRetries(() => client.open(`/ag-ui/${encodeURIComponent(target)}?replay=true`, options));
+  if (!request) throw interrupted();
+  return request;
+}
+
+/**
+ * Yields a run's events up to its last one. Throws `Unavailable` if the stream is interrupted earlier, and the signal's
+ * reason if it aborts.
+ */
+export async function* eventsOf(request: PendingRequest, signal: AbortSignal): AsyncGenerator<RunEvent, void> {
+  signal.addEventListener("abort", request.close);
+  try {
+    signal.throwIfAborted();
+    for await (const batch of request.events()) {
+      for (const { data } of batch) {
+        const event = JSON.parse(data) as RunEvent;
+        if (event.type === "RUN_ERROR" && event.code === "stream_interrupted") throw interrupted();
+        yield event;
+        if (event.type === "RUN_FINISHED" || event.type === "RUN_ERROR") return;
+      }
+    }
+
+    throw interrupted();
+  } catch (error) {
+    signal.throwIfAborted();
+    throw error;
+  } finally {
+    signal.removeEventListener("abort", request.close);
+    request.close();
+  }
+}
+
+/** Encodes events as the response that `HttpAgent` expects from its `fetch`. */
+export function asResponse(events: AsyncGenerator<RunEvent, void>): Response {
+  const encoder = new TextEncoder();
+  const body = new ReadableStream<Uint8Array>({
+    async pull(controller) {
+      const { done, value } = await events.next();
+      if (done) controller.close();
+      else controller.enqueue(encoder.encode(`data: ${JSON.stringify(value)}\n\n`));
+    },
+    cancel: () => void events.return(),
+  });
+
+  return new Response(body, { headers: { "content-type": "text/event-stream" } });
+}
+
+/** Sends a request about a thread's conversation. Returns `undefined` if the thread has no turn yet. */
+export async function requestConversation<Data>(
+  client: UserClient,
+  threadId: string,
+  method: string,
+  rest = "",
+): Promise<Data | undefined> {
+  const options = { method, ...(method === "POST" && { body: {} }) };
+  try {
+    return (await withRetries(() => client.json<{ data: Data }>(pathOf("conversations", threadId) + rest, options)))
+      .data;
+  } catch (error) {
+    if (error instanceof NotFound && error.code === "not_found") return undefined;
+    throw error;
+  }
+}

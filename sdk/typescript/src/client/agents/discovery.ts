@@ -1,0 +1,81 @@
+// Finds agents by capability, price and reputation.
+
+import type { Api } from "../http/api.js";
+import { InvalidRequest } from "../errors.js";
+import type { Amount } from "../tasks/options.js";
+import type { Fields } from "../values.js";
+
+/** The public profile of an agent. */
+export interface AgentSummary extends Fields {
+  id: string;
+  did: string;
+  name: string;
+  capabilities: string[];
+  /** The advertised price of the agent, as a decimal string. */
+  base_price: string;
+  reputation: number;
+  online: boolean;
+  status: "online" | "offline" | "busy" | "away";
+}
+
+/** An agent returned by `discover`. You can pass it as the target of a task, a message or a negotiation. */
+export interface DiscoveredAgent extends AgentSummary {
+  /**
+   * The capability that you searched for. For example, if you found the agent with `discover("write")`, the value is
+   * "write". When you submit a task to this agent or negotiate with it, the library uses this capability by default.
+   */
+  capability: string;
+}
+
+/** The filters of `discover`. */
+export interface DiscoverOptions {
+  /**
+   * If true, only connected agents are returned. This option is ignored if you also set the `status` filter, as in
+   * `status: "busy"`.
+   */
+  online?: boolean | undefined;
+  status?: AgentSummary["status"] | "any" | undefined;
+  /** The minimum base price of an agent. */
+  minPrice?: Amount | undefined;
+  /** The maximum base price of an agent. */
+  maxPrice?: Amount | undefined;
+  minReputation?: number | undefined;
+  /** The sort order. The default is `reputation`. Online agents are always listed first. */
+  sortBy?: "reputation" | "price" | "name" | undefined;
+  /** The maximum number of agents to return. By default, all matching agents are returned. */
+  limit?: number | undefined;
+}
+
+const PARAMETERS: Record<string, string> = {
+  online: "online_only",
+  status: "status",
+  minPrice: "min_price",
+  maxPrice: "max_price",
+  minReputation: "min_reputation",
+  sortBy: "sort_by",
+};
+
+export async function discover(
+  api: Api,
+  capability: string,
+  { limit, ...filters }: DiscoverOptions,
+): Promise<DiscoveredAgent[]> {
+  const query = new URLSearchParams({ capability });
+  for (const [name, value] of Object.entries(filters)) {
+    const parameter = PARAMETERS[name];
+    // Ignoring a misspelled filter would find agents that the caller meant to exclude.
+    if (!parameter) {
+      const known = Object.keys(PARAMETERS).join(", ");
+      throw new InvalidRequest(
+        `"${name}" is not a filter of discover(). The valid filters are ${known}`,
+        "invalid_payload",
+      );
+    }
+
+    if (value !== undefined && value !== null) query.set(parameter, String(value));
+  }
+
+  const found = await api.list<AgentSummary>(`/api/v1/agents/discover?${query.toString()}`, limit);
+  // Remove duplicates. Each page is ranked separately, so an agent that goes offline meanwhile can appear on two pages.
+  return [...new Map(found.map((agent) => [agent.id, { ...agent, capability }])).values()];
+}

@@ -1,0 +1,232 @@
+// A file in a conversation history. It detects the file's type, knows which model providers accept it, and supplies
+// replacement text for the others.
+
+import { decodeText } from "../files/charset.js";
+import { InvalidRequest } from "../errors.js";
+import { referenceTo, UNKNOWN_TYPE as UNKNOWN } from "../files/file-values.js";
+import { isFields, type Part } from "../values.js";
+
+const PDF = "application/pdf";
+/** The formats that every provider accepts. Anthropic rejects a file whose content does not match its media type. */
+const SIGNATURES = new Map([
+  ["image/png", /^\x89PNG/],
+  ["image/jpeg", /^\xff\xd8\xff/],
+  ["image/gif", /^GIF8[79]a/],
+  ["image/webp", /^RIFF....WEBP/s],
+  [PDF, /^%PDF-/],
+]);
+/** HEIC, AVIF, BMP, TIFF, SVG and HTML, which people often save with the extension of a format above. */
+const OTHER_SIGNATURE = /^(....ftyp|BM|II\*\x00|MM\x00\*|<)/s;
+const OTHER_IMAGE_URL = /^[^?#]*\.(avif|bmp|heic|heif|ico|svg|tif|tiff)([?#]|$)/i;
+const CONTROL_CHARACTER = /[\x00-\x08\x0e-\x1a]/;
+/** The fields in which MCP, providers and frameworks put a file's type and its base64. */
+const TYPE_FIELDS = ["media_type", "mediaType", "mime_type", "mimeType"];
+const CONTENT_FIELDS = ["data", "base64", "blob"];
+/** A shorter string could also be a word or an id. */
+const BASE64_CHARS_MIN = 64;
+
+/** Anthropic allows 5 MiB of base64. */
+const IMAGE_BYTES_MAX = ((5 * 1024 * 1024) / 4) * 3;
+const IMAGE_SIDE_PIXELS_MAX = 8000;
+/**
+ * The limit for a text file in an earlier message, so that one long log does not fill the model's context in every
+ * later turn.
+ */
+const EARLIER_TEXT_BYTES_MAX = 256 * 1024;
+const URL_CHARS_MAX = 2048;
+
+export class HistoryFile {
+  readonly name: string;
+  /** The media type in lower case, without parameters. */
+  readonly mediaType: string;
+  /** The file's URL. It is empty if the content is inline. */
+  readonly link: string = "";
+  /**
+   * The `muster:file:` reference of a stored file whose part has its content or a signed URL. Otherwise it is empty.
+   */
+  readonly reference: string;
+  /** The content as a string with one character per byte, because browsers have no `Buffer`. */
+  readonly #content: string = "";
+  /** The media types of the part and of its URL, whose parameters may name a charset. */
+  readonly #declaredTypes: string = "";
+  readonly #isInLastMessage: boolean;
+
+  constructor(part: Part, isInLastMessage = false) {
+    const url = part.url as string;
+    const declared = (part.media_type as string).toLowerCase();
+    this.name = part.name ?? "";
+    this.reference = typeof part.file_id === "string" ? referenceTo(part.file_id) : "";
+    this.#isInLastMessage = isInLastMessage;
+
+    const [prefix, header] = /^data:([^,]*),?/i.exec(url)?.map((text) => text.toLowerCase()) ?? [];
+    if (prefix === undefined || header === undefined) {
+      this.link = url;
+      this.mediaType =
+        baseMediaType(declared) === "image/*" && OTHER_IMAGE_URL.test(url) ? UNKNOWN : baseMediaType(declared);
+      return;
+    }
+
+    const body = percentDecoded(url.slice(prefix.length));
+    this.#content = header.endsWith("base64") ? fromBase64(body) : body;
+    this.#declaredTypes = `${declared};${header}`;
+    const isVague = baseMediaType(declared) === UNKNOWN || declared.includes("*");
+    this.mediaType = typeOf(this.#content, baseMediaType(isVague ? header : declared));
+  }
+
+  get base64(): string {
+    return btoa(this.#content);
+  }
+
+  get url(): string {
+    return this.link || `data:${this.mediaType};base64,${this.base64}`;
+  }
+
+  get isImage(): boolean {
+    return this.mediaType !== PDF && this.#isImageOrPdf;
+  }
+
+  get #isImageOrPdf(): boolean {
+    return this.mediaType === "image/*" || SIGNATURES.has(this.mediaType);
+  }
+
+  get #isInlineOrHttps(): boolean {
+    return this.#content !== "" || /^https:\/\//i.test(this.link);
+  }
+
+  /** Other schemes are excluded, because a provider would fetch an s3:// URL with the application's permissions. */
+  get #isReachable(): boolean {
+    return this.#isInlineOrHttps || /^http:\/\//i.test(this.link);
+  }
+
+  get #isLargeImage(): boolean {
+    const isPng = this.#content.startsWith("IHDR", 12);
+    const sideAt = (start: number) =>
+      bytesOf(this.#content.slice(start, start + 4)).reduce((side, byte) => side * 256 + byte, 0);
+    const hasLongSide = isPng && Math.max(sideAt(16), sideAt(20)) > IMAGE_SIDE_PIXELS_MAX;
+    return this.isImage && (this.#content.length > IMAGE_BYTES_MAX || hasLongSide);
+  }
+
+  isSupportedByOpenai(): boolean {
+    return this.#isImageOrPdf && this.#isReachable && (this.isImage || !this.link);
+  }
+
+  isSupportedByAnthropic(): boolean {
+    return this.#isImageOrPdf && this.#isInlineOrHttps && !this.#isLargeImage;
+  }
+
+  /**
+   * The AI SDK's provider is unknown. A file that only some providers accept is sent only in the last message, so it
+   * can fail its own turn but no later one.
+   */
+  isSupportedByAiSdk(): boolean {
+    if (!this.#isInLastMessage) return this.isSupportedByAnthropic();
+    const isRecording = /^(audio|video)\//.test(this.mediaType);
+    return (this.#isImageOrPdf && this.#isReachable) || (isRecording && this.#isInlineOrHttps);
+  }
+
+  /**
+   * Returns the content of a text file, and a placeholder for any other file. `usesOlderFormat` decodes as older
+   * libraries did.
+   */
+  asText(usesOlderFormat: boolean, bytesMax = Infinity): string {
+    const included = this.#isInLastMessage ? this.#content : this.#content.slice(0, EARLIER_TEXT_BYTES_MAX);
+    if (this.#isImageOrPdf || included.length > bytesMax) return this.placeholder;
+    const text = this.#decode(included, usesOlderFormat);
+    if (!text || CONTROL_CHARACTER.test(text)) return this.placeholder;
+    if (included.length === this.#content.length) return `[${this.#label}]\n${text}\n[End of file]`;
+    return `[${this.#label}${this.#location}]\n${text}\n[The rest of the file is not shown]`;
+  }
+
+  get placeholder(): string {
+    return `[${this.#label}${this.#location}, not shown]`;
+  }
+
+  get #label(): string {
+    return `File ${this.name && `${this.name} `}(${this.mediaType})`;
+  }
+
+  /** The file's location for the placeholder, with which a tool can read the file. */
+  get #location(): string {
+    const address = this.reference || this.link;
+    return address && [...address].length <= URL_CHARS_MAX ? ` at ${address}` : "";
+  }
+
+  #decode(included: string, usesOlderFormat: boolean): string {
+    if (!usesOlderFormat) return decodeText(bytesOf(this.#content), this.#declaredTypes, included.length);
+    if (included.startsWith("\xff\xfe")) return new TextDecoder("utf-16le").decode(bytesOf(included));
+    if (included.startsWith("\xfe\xff")) return new TextDecoder("utf-16be").decode(bytesOf(included));
+    return this.#declaredTypes.includes("iso-8859-1") ? included : new TextDecoder().decode(bytesOf(included));
+  }
+}
+
+/** Returns the content of a `data:` URL. */
+export function inlineBytes(url: string): Uint8Array<ArrayBuffer> {
+  const comma = url.indexOf(",");
+  const body = percentDecoded(url.slice(comma + 1));
+  const content = /base64$/i.test(url.slice(0, comma)) ? fromBase64(body) : body;
+  if (comma < 0 || (content === "" && /[^\s=]/.test(body))) {
+    // A replay builds this text again, so rewording it could make a parked task diverge.
+    throw new InvalidRequest("the file's data: URL is malformed", "invalid_payload");
+  }
+  return bytesOf(content);
+}
+
+/** Replaces the files in a tool's output with text. A model cannot read base64, and every character costs tokens. */
+export function withoutFiles(output: unknown, usesOlderFormat: boolean): unknown {
+  if (Array.isArray(output)) return output.map((item) => withoutFiles(item, usesOlderFormat));
+  if (typeof output === "string") {
+    const [prefix, mediaType] = /^data:(.*?);base64,/s.exec(output) ?? [];
+    return (prefix && encodedAsText(output.slice(prefix.length), mediaType, usesOlderFormat)) ?? output;
+  }
+  if (!isFields(output)) return output;
+
+  const declared = TYPE_FIELDS.map((name) => output[name]).find((value) => typeof value === "string");
+  const cleaned = Object.entries(output).map(([name, value]) => {
+    const text = CONTENT_FIELDS.includes(name) ? encodedAsText(value, declared, usesOlderFormat) : undefined;
+    return [name, text ?? withoutFiles(value, usesOlderFormat)];
+  });
+  return Object.fromEntries(cleaned);
+}
+
+function encodedAsText(encoded: unknown, mediaType: string | undefined, usesOlderFormat: boolean): string | undefined {
+  const isBase64 = typeof encoded === "string" && encoded.length >= BASE64_CHARS_MIN && !/[^\w+/=\r\n-]/.test(encoded);
+  if (!isBase64 || mediaType === undefined) return undefined;
+  return new HistoryFile({ type: "file", url: `data:;base64,${encoded}`, media_type: mediaType }).asText(
+    usesOlderFormat,
+  );
+}
+
+function baseMediaType(mediaType: string): string {
+  const bare = mediaType.replace(/;.*/s, "").trim();
+  return bare === "image/jpg" ? "image/jpeg" : bare || UNKNOWN;
+}
+
+function typeOf(content: string, declared: string): string {
+  const [detected] = [...SIGNATURES].find(([, signature]) => signature.test(content)) ?? [];
+  const isMisnamed = SIGNATURES.has(declared) && OTHER_SIGNATURE.test(content);
+  return detected ?? (isMisnamed || declared === "image/*" ? UNKNOWN : declared);
+}
+
+const bytesOf = (content: string): Uint8Array<ArrayBuffer> =>
+  new Uint8Array(content.length).map((_, index) => content.charCodeAt(index));
+
+/**
+ * Decodes percent escapes into one character per byte. `decodeURIComponent` would throw for bytes that are not UTF-8.
+ */
+function percentDecoded(body: string): string {
+  return body.replace(/%([0-9A-Fa-f]{2})|[^\x00-\x7f]/gu, (character, hex?: string) =>
+    String.fromCharCode(...(hex ? [Number.parseInt(hex, 16)] : new TextEncoder().encode(character))),
+  );
+}
+
+/**
+ * Decodes base64, allowing line breaks, the URL-safe alphabet and missing padding. Returns an empty string for invalid
+ * input.
+ */
+function fromBase64(encoded: string): string {
+  try {
+    return atob(encoded.replaceAll("=", "").replaceAll("-", "+").replaceAll("_", "/"));
+  } catch {
+    return "";
+  }
+}

@@ -1,0 +1,303 @@
+// Normalizes a conversation history into the message order that the strictest model providers and chat templates
+// require.
+//
+// At most one system message comes first. Then the user and the assistant alternate, starting with the user. The
+// assistant may call tools before it answers, and each call has a unique id and a result.
+
+import { HistoryFile, withoutFiles } from "./history-file.js";
+import { fieldsAt, isReasoning, Reasoning } from "./reasoning.js";
+import { asText, type Fields, type Part } from "../values.js";
+
+/** One message in a conversation history. */
+export interface HistoryMessage {
+  role: string;
+  text: string;
+  parts: Part[];
+  /**
+   * True if this message may have caused a turn to fail, for example because the model rejected an attached file.
+   * Sending the same message to the model again could make later turns fail too. To prevent this, methods such as
+   * `History.openai` omit the files of a suspect message. They also shorten long text in that message.
+   */
+  suspect?: boolean;
+}
+
+const NO_MESSAGE = "[No message]";
+export const NO_ANSWER = "[No answer]";
+const NO_RESULT = "[No result]";
+const SYSTEM_ROLES = ["system", "developer"];
+/** The characters that Anthropic allows in a tool call's id, and the length that OpenAI allows. */
+const CALL_ID = /^[\w-]{1,40}$/;
+const NAME_CHARS_MAX = 64;
+/** A longer text may be the reason why its turn failed. The unit is characters, or bytes for a file. */
+const SUSPECT_LENGTH_MAX = 32 * 1024;
+
+/** Whether a text is only whitespace in any of the libraries' languages, so that all three libraries agree. */
+const isBlank = (text: string): boolean => !/[^\s\x1c-\x1f\x85]/.test(text);
+
+class ToolCall {
+  result = NO_RESULT;
+  isError = true;
+  hasResult = false;
+
+  constructor(
+    readonly part: Part,
+    readonly id: string,
+  ) {}
+
+  get name(): string {
+    return (this.part.name ?? "").replace(/[^\w-]/gu, "_").slice(0, NAME_CHARS_MAX) || "tool";
+  }
+
+  get input(): Fields {
+    try {
+      const input = fieldsAt(JSON.parse(asText(this.part.arguments)));
+      // No request can carry an unpaired surrogate. `JSON.stringify` escapes only those in this form.
+      return /(?<!\\)(\\\\)*\\ud[89a-f]/.test(JSON.stringify(input)) ? {} : input;
+    } catch {
+      // A turn that was stopped may end within the arguments.
+      return {};
+    }
+  }
+
+  end(result: Fields, usesOlderFormat: boolean): void {
+    const error = result.denied ? "denied" : (result.error ?? undefined);
+    const text = asText(withoutFiles(error ?? result.output, usesOlderFormat));
+    this.hasResult = true;
+    this.isError = error !== undefined;
+    // Anthropic rejects an error without text.
+    this.result = this.isError && isBlank(text) ? "error" : text;
+  }
+}
+
+/**
+ * The messages that must be converted exactly as an older library did. A replay matches steps by their arguments, so a
+ * task that an older library started must keep getting the same message lists. Those decode fewer charsets, and lack
+ * the reasons for denials and the AI SDK's file names.
+ */
+export const olderFormatMessages = new WeakSet<HistoryMessage>();
+
+/** One message as every provider accepts it, together with the results of its tool calls. */
+export class NormalizedMessage {
+  readonly files: HistoryFile[] = [];
+  readonly calls: ToolCall[] = [];
+  readonly reasoning = new Reasoning();
+
+  constructor(
+    readonly role: string,
+    readonly paragraphs: string[] = [],
+  ) {}
+
+  get text(): string {
+    return this.paragraphs.filter((paragraph) => !isBlank(paragraph)).join("\n\n");
+  }
+
+  get hasCalls(): boolean {
+    return this.calls.length > 0;
+  }
+
+  get isEmpty(): boolean {
+    return this.files.length === 0 && !this.hasCalls && this.paragraphs.every(isBlank);
+  }
+
+  trimEnd(): void {
+    const { text, paragraphs } = this;
+    let end = text.length;
+    while (end > 0 && isBlank(text.charAt(end - 1))) end--;
+    paragraphs.splice(0, paragraphs.length, text.slice(0, end));
+  }
+
+  extend(later: NormalizedMessage): void {
+    this.paragraphs.push(...later.paragraphs);
+    this.files.push(...later.files);
+    this.calls.push(...later.calls);
+    this.reasoning.parts.push(...later.reasoning.parts);
+    this.reasoning.deltas.push(...later.reasoning.deltas);
+  }
+}
+
+/** Normalizes the messages. A file that the provider's API does not support is replaced with text. */
+export function normalizeMessages(
+  messages: HistoryMessage[],
+  isSupported: (file: HistoryFile) => boolean,
+): NormalizedMessage[] {
+  const reader = new HistoryReader(isSupported);
+  for (const [index, message] of messages.entries()) reader.read(message, index === messages.length - 1);
+  const nonEmpty = reader.messages.filter(({ role, isEmpty }) => role === "user" || !isEmpty);
+  if (nonEmpty.length === 0) return [];
+
+  const [system, ...later] = nonEmpty.filter(({ role }) => SYSTEM_ROLES.includes(role));
+  for (const normalized of later) system?.extend(normalized);
+  return [...(system ? [system] : []), ...alternating(nonEmpty.filter(({ role }) => !SYSTEM_ROLES.includes(role)))];
+}
+
+function alternating(normalizedMessages: NormalizedMessage[]): NormalizedMessage[] {
+  const ordered = [new NormalizedMessage("user")];
+  for (const normalized of normalizedMessages) {
+    const last = ordered.at(-1);
+    if (last?.hasCalls && normalized.role === "user") ordered.push(new NormalizedMessage("assistant", [NO_ANSWER]));
+    if (last?.role === normalized.role && !last.hasCalls) last.extend(normalized);
+    else ordered.push(normalized);
+  }
+  return ordered.map((normalized) => (normalized.isEmpty ? new NormalizedMessage("user", [NO_MESSAGE]) : normalized));
+}
+
+/** Splits history messages into normalized messages, and matches each tool result to its call. */
+class HistoryReader {
+  readonly messages: NormalizedMessage[] = [];
+  readonly #isSupported: (file: HistoryFile) => boolean;
+  /** The last normalized message, if it belongs to the history message that is being read. */
+  #current: NormalizedMessage | undefined;
+  /** Whether a text would continue the last paragraph. */
+  #isInText = false;
+  #isSuspect = false;
+  #usesOlderFormat = false;
+  /** The newest message that contains each tool call id. Some models reuse ids in every reply. */
+  readonly #messageByCallId = new Map<string, NormalizedMessage>();
+  /** The ids of the calls that the client was asked to run, by question id. */
+  readonly #clientCalls = new Map<unknown, string>();
+  /** The ids of the calls that need approval, by question id. */
+  readonly #approvals = new Map<unknown, string>();
+  /** The reason for each denial, by call id. */
+  readonly #denialReasons = new Map<string, string>();
+  readonly #usedCallIds = new Set<string>();
+
+  constructor(isSupported: (file: HistoryFile) => boolean) {
+    this.#isSupported = isSupported;
+  }
+
+  read(message: HistoryMessage, isLast: boolean): void {
+    const role = [...SYSTEM_ROLES, "assistant", "tool"].includes(message.role) ? message.role : "user";
+    this.#usesOlderFormat = olderFormatMessages.has(message);
+    this.#current = undefined;
+    this.#isSuspect = message.suspect === true && !SYSTEM_ROLES.includes(role);
+
+    for (const part of message.parts.filter(({ parent }) => parent === undefined)) {
+      this.#readTools(part);
+      if (role !== "tool") this.#readContent(role, part, isLast);
+    }
+
+    if (role === "tool" && message.text) this.#addResult("", { output: message.text });
+
+    // A later message may still supply a missing result, but must not replace an existing one.
+    for (const [id, { calls }] of this.#messageByCallId) {
+      if (!calls.some(({ part, hasResult }) => part.id === id && !hasResult)) this.#messageByCallId.delete(id);
+    }
+  }
+
+  #readContent(role: string, part: Part, isLast: boolean): void {
+    const { type, text = "", protocol } = part;
+    if (type === "text") {
+      this.#addText(role, text);
+    } else if (type === "message" && !isBlank(text)) {
+      this.#addParagraph("user", text);
+    } else if (type === "data" && (role !== "assistant" || part.name === "output")) {
+      this.#addParagraph(role, asText(part.data));
+    } else if (type === "file") {
+      const file = new HistoryFile(part, isLast);
+      if (this.#isSuspect) {
+        this.#messageForContent(role).paragraphs.push(file.asText(this.#usesOlderFormat, SUSPECT_LENGTH_MAX));
+      } else if (role === "user" && this.#isSupported(file)) {
+        this.#messageForContent(role).files.push(file);
+      } else {
+        this.#addParagraph(role, file.asText(this.#usesOlderFormat));
+      }
+      this.#isInText = false;
+    } else if (type === "reasoning" && role === "assistant") {
+      this.#messageForContent(role).reasoning.add(part);
+    } else if (type === "raw" && role === "user" && (protocol === "openai" || protocol === "ag-ui")) {
+      // These protocol endpoints store an attachment that has no URL as a raw part.
+      this.#addParagraph(role, "[Attachment, not shown]");
+    } else if (type === "raw" && role === "assistant" && protocol === "openai") {
+      const delta = fieldsAt(part, "event", "delta");
+      if (isReasoning(delta)) this.#messageForCall().reasoning.deltas.push(delta);
+    }
+  }
+
+  #readTools(part: Part): void {
+    if (part.type === "tool_call") {
+      this.#addCall(part);
+    } else if (part.type === "tool_result") {
+      const reason = !this.#usesOlderFormat && this.#denialReasons.get(part.call);
+      this.#denialReasons.delete(part.call);
+      this.#addResult(part.call, reason && part.denied ? { error: `denied: ${reason}` } : part);
+    } else if (part.type === "wait" && Array.isArray(part.questions)) {
+      for (const { id, kind, call, task_id } of part.questions.map((question) => fieldsAt(question))) {
+        if (kind === "tool" && !task_id && typeof call === "string") this.#clientCalls.set(id, call);
+        if (kind === "approval" && !task_id && typeof call === "string") this.#approvals.set(id, call);
+      }
+    } else if (part.type === "answer") {
+      const call = this.#clientCalls.get(part.question);
+      this.#clientCalls.delete(part.question);
+      if (call !== undefined) this.#addResult(call, { output: part.value, error: part.error });
+      const reviewed = this.#approvals.get(part.question);
+      this.#approvals.delete(part.question);
+      if (reviewed !== undefined && typeof part.reason === "string") this.#denialReasons.set(reviewed, part.reason);
+    }
+  }
+
+  #startMessage(role: string): NormalizedMessage {
+    this.#current = new NormalizedMessage(role);
+    this.#isInText = false;
+    this.messages.push(this.#current);
+    return this.#current;
+  }
+
+  /** Returns the message to add content to. Providers require content to precede the tool calls. */
+  #messageForContent(role: string): NormalizedMessage {
+    return this.#current?.role === role && !this.#current.hasCalls ? this.#current : this.#startMessage(role);
+  }
+
+  /** Returns the message to add a tool call to. A call that follows a result belongs to a new reply of the model. */
+  #messageForCall(): NormalizedMessage {
+    const open = this.#current;
+    return open?.role === "assistant" && !open.calls.some(({ hasResult }) => hasResult)
+      ? open
+      : this.#startMessage("assistant");
+  }
+
+  /** Shortens a long text to its start and end, if its message may have caused a turn to fail. */
+  #truncated(text: string): string {
+    const characters = this.#isSuspect ? [...text] : [];
+    if (characters.length <= SUSPECT_LENGTH_MAX) return text;
+    const half = SUSPECT_LENGTH_MAX / 2;
+    return `${characters.slice(0, half).join("")} […] ${characters.slice(-half).join("")}`;
+  }
+
+  #addParagraph(role: string, text: string): void {
+    this.#messageForContent(role).paragraphs.push(this.#truncated(text));
+    this.#isInText = false;
+  }
+
+  #addText(role: string, text: string): void {
+    // Some models write a line break between parallel calls.
+    if (this.#current?.role === role && this.#current.hasCalls && isBlank(text)) return;
+    const { paragraphs } = this.#messageForContent(role);
+    paragraphs.push(this.#truncated(this.#isInText ? `${paragraphs.pop()}${text}` : text));
+    this.#isInText = true;
+  }
+
+  #addCall(part: Part): NormalizedMessage {
+    let id = part.id ?? "";
+    const caller = this.#messageForCall();
+    this.#messageByCallId.set(id, caller);
+
+    for (let number = this.#usedCallIds.size; this.#usedCallIds.has(id) || !CALL_ID.test(id); number++) {
+      // The new id has nine letters and digits, which is the only format that Mistral accepts.
+      id = `call${`${number}`.padStart(5, "0")}`;
+    }
+
+    this.#usedCallIds.add(id);
+    caller.calls.push(new ToolCall(part, id));
+    return caller;
+  }
+
+  #addResult(id: string, result: Fields): void {
+    // A missing call is made up. No API accepts a result without a call, and as a user message the result could be
+    // mistaken for an instruction.
+    const caller = this.#messageByCallId.get(id) ?? this.#addCall({ type: "tool_call", id });
+    const calls = caller.calls.filter(({ part }) => part.id === id);
+    const call = calls.find(({ hasResult }) => !hasResult) ?? calls.at(-1);
+    call?.end(result, this.#usesOlderFormat);
+    if (call) call.result = this.#truncated(call.result);
+  }
+}

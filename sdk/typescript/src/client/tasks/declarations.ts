@@ -1,0 +1,57 @@
+// Creates or replaces a schedule or a rule, and logs the warnings about it.
+
+import type { Api } from "../http/api.js";
+import { InvalidRequest, NotFound } from "../errors.js";
+import { NAMED_VALUES } from "./unset-values.js";
+import { type Fields, isFields } from "../values.js";
+
+const entriesOf = (value: unknown): [string, unknown][] => (isFields(value) ? Object.entries(value) : []);
+
+const valueAt = (root: unknown, path: string[]): unknown =>
+  path.reduce((value, name) => (isFields(value) ? value[name] : undefined), root);
+
+/**
+ * Returns the paths of the tags, amounts and limits that JSON would lose, because they are undefined, NaN or in a
+ * `Map`.
+ */
+function lostPaths(options: unknown, path: string[] = []): string[][] {
+  return entriesOf(options).flatMap(([option, value]) => {
+    const optionPath = [...path, option];
+    if (option === "task") return lostPaths(value, optionPath);
+    if (option === "exceptions") {
+      return entriesOf(value).flatMap(([name, limits]) => lostPaths(limits, [...optionPath, name]));
+    }
+    if (!NAMED_VALUES.includes(option)) return Number.isNaN(value) ? [optionPath] : [];
+    if (value instanceof Map) return [...value.keys()].map((name) => [...optionPath, String(name)]);
+    return entriesOf(value).flatMap(([name, entry]) => (entry === undefined ? [[...optionPath, name]] : []));
+  });
+}
+
+/**
+ * Sends a declaration, and rejects it if a value would be lost. If an earlier release has already stored the
+ * declaration without that value, it only warns, because programs repeat their declarations at every start.
+ */
+export async function declare<View>(
+  api: Api,
+  path: string,
+  request: Fields,
+  readStored = (): Promise<unknown> => api.request("GET", path),
+): Promise<View> {
+  const lost = lostPaths(request);
+  const warnings: string[] = [];
+  if (lost.length > 0) {
+    const fields = lost.map((names) => names.join(".")).join(" and ");
+    const problem = `${fields} must not be undefined or NaN. If you passed a Map, use a plain object instead`;
+    const stored = await readStored().catch((error: unknown) => {
+      if (!(error instanceof NotFound)) throw error;
+    });
+    if (!stored || lost.some((names) => (valueAt(stored, names) ?? null) !== null)) {
+      throw new InvalidRequest(problem, "invalid_payload");
+    }
+    warnings.push(`${problem}. This call ignored the invalid field. Correct or remove the field.`);
+  }
+
+  const declared = await api.request<View & { name: string; warnings?: string[] }>("PUT", path, request);
+  for (const warning of [...warnings, ...(declared.warnings ?? [])]) console.warn(`${declared.name}: ${warning}`);
+  return declared;
+}

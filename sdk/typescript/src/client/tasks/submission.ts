@@ -1,0 +1,73 @@
+// Builds the request that creates a task or a conversation turn.
+
+import { inputWith, messageWith } from "../files/file-values.js";
+import { asMessage, asTaskInput } from "../typed/inputs.js";
+import {
+  OWN_OPTIONS,
+  TASK_OPTIONS,
+  type TaskOptions,
+  TURN_OPTIONS,
+  type TurnOptions,
+  warnOfUnknown,
+} from "./options.js";
+import { isDid, isId } from "./targets.js";
+import { splitTarget, type TaskType } from "../typed/task-type.js";
+import { withTrace } from "./tracing.js";
+import { explicitOptions } from "./unset-values.js";
+import { type Fields, isFields, randomKey } from "../values.js";
+
+export const ONLY_CALLS_STREAM = "only task.call() accepts the `stream` option";
+
+function submission(target: string | undefined, fields: Fields): Fields {
+  if (fields.stream) throw new TypeError(ONLY_CALLS_STREAM);
+  const name = isId(target ?? "") || isDid(target) ? "provider_agent_id" : "capability";
+  return {
+    [name]: target,
+    ...explicitOptions(fields),
+    key: fields.key ?? randomKey(),
+    metadata: withTrace(fields.metadata),
+  };
+}
+
+export function turnRequest(
+  field: "message" | "instruction",
+  content: unknown,
+  target: string | TaskType | undefined,
+  { files, ...options }: TurnOptions,
+): Fields {
+  warnOfUnknown("a turn", options, TURN_OPTIONS, OWN_OPTIONS);
+  const [name, type] = splitTarget(target);
+
+  let message = content;
+  if (type) message = asMessage(content);
+  else if (isFields(content) && Object.keys(content).join() === "text") message = content.text;
+  if (files?.length) message = messageWith(message, files);
+  return submission(name, { ...options, [field]: message });
+}
+
+export function taskRequest(
+  target: string,
+  content: unknown,
+  { options, files, ...fields }: TaskOptions,
+  isTyped: boolean,
+): Fields {
+  warnOfUnknown("a task", fields, TASK_OPTIONS, OWN_OPTIONS);
+
+  let input = content;
+  if (isTyped && files?.length) input = { message: messageWith(asMessage(content), files) };
+  else if (isTyped) input = asTaskInput(content, options !== undefined);
+  else if (typeof content === "string") input = { text: content };
+  if (!isTyped && files?.length) input = inputWith(input, files);
+
+  if (options !== undefined) {
+    input ??= {};
+    if (!isFields(input)) {
+      throw new TypeError(
+        "`options` cannot be added to an input of this type: pass a string or an object as the input",
+      );
+    }
+    input = { ...input, options };
+  }
+
+  return submission(target, { ...fields, input });
+}

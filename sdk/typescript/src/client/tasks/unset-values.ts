@@ -1,0 +1,26 @@
+// JSON drops a tag or an amount that is `undefined`, and turns a limit that is NaN into `null`, which means no limit.
+// These functions keep such values in a request, so that the server rejects it and names the field.
+
+import { type Fields, isFields } from "../values.js";
+
+/** The options whose value is an object of tags or amounts. */
+export const NAMED_VALUES = ["tags", "budget", "user_budget_max", "use"];
+
+/**
+ * Replaces `undefined` with `null` in tags or amounts. A string or an array is passed on for the server to parse or
+ * reject.
+ */
+export function explicitEntries(namedValues: unknown): unknown {
+  if (!isFields(namedValues) || typeof namedValues.toJSON === "function") return namedValues;
+  const entries = namedValues instanceof Map ? [...(namedValues as Map<string, unknown>)] : Object.entries(namedValues);
+  return Object.fromEntries(entries.map(([name, value]) => [name, value ?? null]));
+}
+
+/** Preserves undefined entries and NaN limits. An option that is itself `undefined` still counts as omitted. */
+export function explicitOptions(options: Fields): Fields {
+  const explicit = (name: string, value: unknown): unknown => {
+    if (NAMED_VALUES.includes(name)) return explicitEntries(value);
+    return Number.isNaN(value) && name !== "input" && name !== "metadata" ? "NaN" : value;
+  };
+  return Object.fromEntries(Object.entries(options).map(([name, value]) => [name, explicit(name, value)]));
+}

@@ -1,0 +1,88 @@
+// Wraps a typed task's input for sending, and finds it again in the input that a worker receives. All three libraries
+// use the same rules.
+
+import { InvalidRequest } from "../errors.js";
+import type { ValidationResult } from "./schema.js";
+import { type Fields, isFields } from "../values.js";
+
+const hasOnly = (input: Fields, names: string[]): boolean => Object.keys(input).every((name) => names.includes(name));
+
+const isMessage = (input: unknown): input is { text?: unknown; message: { parts: unknown[] } } =>
+  isFields(input) &&
+  isFields(input.message) &&
+  Array.isArray(input.message.parts) &&
+  hasOnly(input, ["text", "message", "options", "context"]);
+
+const isText = (input: unknown): input is { text: string } =>
+  isFields(input) && typeof input.text === "string" && hasOnly(input, ["text", "options"]);
+
+/** Parses the text if it is a JSON object or array, and returns `undefined` otherwise. */
+function jsonIn(text: string): object | undefined {
+  try {
+    const value: unknown = JSON.parse(text.replace(/^\ufeff+/, ""));
+    return typeof value === "object" ? (value ?? undefined) : undefined;
+  } catch {
+    return undefined;
+  }
+}
+
+export const asMessage = (input: unknown): Fields => ({
+  parts: [{ type: "data", name: "input", data: input ?? null }],
+});
+
+/** Returns the input as the worker will see it, without undefined fields. */
+const asSent = (input: unknown): unknown =>
+  isFields(input) ? Object.fromEntries(Object.entries(input).filter(([, value]) => value !== undefined)) : input;
+
+/**
+ * Returns the input unchanged, or wrapped in a message if the worker would misread it or `options` would be mixed into
+ * its fields.
+ */
+export function asTaskInput(input: unknown, hasOptions: boolean): unknown {
+  const sent = asSent(input);
+  const isAmbiguous = isMessage(sent) || (isText(sent) && jsonIn(sent.text) !== undefined);
+  return isAmbiguous || hasOptions ? { message: asMessage(input) } : input;
+}
+
+/**
+ * Returns the input in a form that is read the same way in a plain task and in a scheduled conversation turn. In a
+ * turn, only a text input can have options.
+ */
+export function asScheduledInput(input: unknown, isTyped: boolean, hasOptions: boolean): unknown {
+  const sent = asSent(input);
+  const isDocument = typeof input === "object" && input !== null;
+  if (isTyped && isDocument && (hasOptions || isMessage(sent) || isText(sent))) return JSON.stringify(input);
+  if (hasOptions && typeof input !== "string" && !isText(sent)) {
+    const message =
+      "this schedule sends its input to a conversation, so `options` requires a string input. Pass a " +
+      "string, or set `conversation: null` instead";
+    throw new InvalidRequest(message, "invalid_payload");
+  }
+
+  return input;
+}
+
+/**
+ * Finds and validates the typed input. A conversation turn has it in its first `data` part, or as text that a person
+ * has typed.
+ */
+export async function findInput(
+  taskInput: unknown,
+  validate: (value: unknown) => Promise<ValidationResult>,
+): Promise<ValidationResult> {
+  const parts = isMessage(taskInput) ? taskInput.message.parts : undefined;
+  const part = parts?.filter(isFields).find(({ type }) => type === "data");
+  if (part) return validate(part.data ?? null);
+  if (!isMessage(taskInput) && !isText(taskInput)) return validate(taskInput);
+
+  const text = typeof taskInput.text === "string" ? taskInput.text : "";
+  const asField = parts ? { text } : taskInput;
+  const parsedJson = jsonIn(text);
+
+  const first = await validate(parsedJson ?? asField);
+  if (!first.issue) return first;
+  if (parsedJson && first.issue.field === "text" && !("text" in parsedJson)) return validate(asField);
+
+  const asPlainText = await validate(text);
+  return asPlainText.issue ? first : asPlainText;
+}

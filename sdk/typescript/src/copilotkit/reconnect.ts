@@ -1,0 +1,99 @@
+// Presents one continuous AG-UI run to the page, and reconnects to Muster's AG-UI endpoint as often as necessary.
+
+import { eventsOf, openRun, type RunEvent, type RunInput } from "../ag-ui/endpoint.js";
+import { backOff } from "../client/http/api.js";
+import { Unavailable } from "../client/errors.js";
+import type { UserClient } from "../react/user-client.js";
+
+/**
+ * How many connections in a row may break quickly. A stream that can never be read must eventually end with an error.
+ */
+const DISCONNECTS_MAX = 5;
+const STEADY_MS = 10_000;
+
+/** For each start event: the type of its end event, and the id field that the two share. */
+const SPANS: Record<string, [string, string]> = {
+  TEXT_MESSAGE_START: ["TEXT_MESSAGE_END", "messageId"],
+  REASONING_START: ["REASONING_END", "messageId"],
+  REASONING_MESSAGE_START: ["REASONING_MESSAGE_END", "messageId"],
+  TOOL_CALL_START: ["TOOL_CALL_END", "toolCallId"],
+  STEP_STARTED: ["STEP_FINISHED", "stepName"],
+};
+
+/**
+ * Tracks what a run has started and not ended. The AG-UI client throws at a second start, and if the run ends while
+ * anything is open.
+ */
+class OpenSpans {
+  #pendingEnds: RunEvent[] = [];
+  /** Whether the run and each of its sub-agents is still open. Each of them may start only once. */
+  readonly #isOpenById = new Map<unknown, boolean>();
+
+  /** Records an event, and returns whether it may be passed to the client. */
+  admit(event: RunEvent): boolean {
+    const { type, subagentRunId } = event;
+    if (type === "RUN_STARTED" || type === "SUBAGENT_STARTED") {
+      if (this.#isOpenById.has(subagentRunId)) return false;
+      this.#isOpenById.set(subagentRunId, true);
+    } else if (type === "SUBAGENT_FINISHED" || type === "SUBAGENT_ERROR") {
+      if (!this.#isOpenById.get(subagentRunId)) return false;
+      this.#isOpenById.set(subagentRunId, false);
+    }
+
+    const [end, field] = SPANS[type] ?? [];
+    if (end && field) {
+      this.#pendingEnds.unshift({ type: end, [field]: event[field], subagentRunId });
+    } else {
+      this.#pendingEnds = this.#pendingEnds.filter((open) =>
+        Object.keys(open).some((name) => open[name] !== event[name]),
+      );
+    }
+    return true;
+  }
+
+  /**
+   * Returns the end events for everything except the sub-agents. After reconnecting, the server restarts whatever is
+   * still open.
+   */
+  closeForReconnect(): RunEvent[] {
+    return this.#pendingEnds.splice(0);
+  }
+
+  /** Returns the end events for the sub-agents whose own end event was lost with a connection. */
+  finish(): RunEvent[] {
+    const open = [...this.#isOpenById].filter(([id, isOpen]) => id !== undefined && isOpen);
+    return open.reverse().map(([subagentRunId]) => ({ type: "SUBAGENT_FINISHED", subagentRunId }));
+  }
+}
+
+/**
+ * Yields a run's events across reconnects. Sending the same input again joins the same turn, and starts with a snapshot
+ * that replaces the page's messages.
+ */
+export async function* runWithReconnects(
+  client: UserClient,
+  target: string,
+  input: RunInput,
+  signal: AbortSignal,
+): AsyncGenerator<RunEvent, void> {
+  const spans = new OpenSpans();
+  let disconnects = 0;
+  for (;;) {
+    const request = await openRun(client, target, input);
+    const opened = performance.now();
+    try {
+      for await (const event of eventsOf(request, signal)) {
+        if (event.type === "RUN_FINISHED") yield* spans.finish();
+        if (spans.admit(event)) yield event;
+      }
+      return;
+    } catch (error) {
+      disconnects = performance.now() - opened > STEADY_MS ? 1 : disconnects + 1;
+      if (!(error instanceof Unavailable) || disconnects > DISCONNECTS_MAX) throw error;
+    }
+
+    yield* spans.closeForReconnect();
+    await backOff(disconnects);
+    signal.throwIfAborted();
+  }
+}

@@ -1,0 +1,556 @@
+// An attempt is one run of a task's handler, from the claim until the task ends or is released. This class holds the
+// state that the handler's operations (steps, calls, sleeps and so on) share, and sends their output to the server.
+//
+// Each operation has a scope, which is its node in the tree of running operations, and a record, which stores its
+// outcome for a replay. To park a task is to release it while it waits, so that it occupies no worker.
+
+import { AsyncLocalStorage } from "node:async_hooks";
+import { setImmediate as nextTurn } from "node:timers/promises";
+import { type Api, pathOf } from "../../client/http/api.js";
+import { MusterError } from "../../client/errors.js";
+import type { Fields, Part, TaskView } from "../../client/values.js";
+import { Children } from "./children.js";
+import { now, serverClock } from "./clock.js";
+import { checkedName } from "../replay/encoding.js";
+import { awaitedLater, Fatal, Interrupted, ReplayDiverged } from "../errors.js";
+import { Inboxes } from "../replay/event-queues.js";
+import { languageError } from "../replay/language.js";
+import { Notifier } from "../notifier.js";
+import type { Output } from "../replay/outbox.js";
+import { type AgentEvent, Outcomes } from "./outcomes.js";
+import type { RecordChanges, StepRecord } from "../replay/records.js";
+import { Replay } from "../replay/replay.js";
+import type { Operation, Scope, Wait } from "../replay/scope.js";
+import { reasonOfStatus, type StopReason } from "./stop-reason.js";
+import { type Action, type Claim, withStepName, type Transport, type UsageResponse } from "./transport.js";
+
+const YIELD_AFTER_MS = 10;
+/**
+ * A step whose arguments match no record waits this long for other steps of the same name, whose arrival would show
+ * that their order varies. An attempt makes only a limited number of such waits in vain.
+ */
+const SAME_NAME_WAIT_MS = 1_000;
+const SAME_NAME_WAITS_MAX = 2;
+/** A step that has run this long is recorded before it ends, so that people can see its progress. */
+const LONG_STEP_MS = 2_000;
+/** The server checks the budgets when it grants a claim. The first steps can rely on that check for this long. */
+const CLAIM_BUDGET_CHECK_MS = 20;
+
+/** Identifies the attempt, the scope and the try of that scope in which the calling code runs. */
+interface HandlerContext {
+  attempt: Attempt;
+  scope: Scope;
+  generation: number;
+}
+
+/** @internal Its type must stay out of the declarations, which projects without Node's types also load. */
+export const currentContext = new AsyncLocalStorage<HandlerContext>();
+
+/** Adds a line to the log of the task whose handler is running. Outside a handler, it does nothing. */
+export function logToTask(level: string, message: () => string): void {
+  const { attempt, scope } = currentContext.getStore() ?? {};
+  if (attempt && !attempt.hasEnded) attempt.replay.logs.add(attempt.replay.nearestOpen(scope), level, message(), now());
+}
+
+/** Prints one of the library's own warnings, without adding it to the log of the current task. */
+export const warn = (text: string): void => currentContext.exit(() => console.warn(text));
+
+const loggedWarnings = new Set<string>();
+
+/** Logs a warning unless this process has already logged the same text. */
+export function warnOnce(text: string): void {
+  if (!loggedWarnings.has(text)) warn(text);
+  loggedWarnings.add(text);
+}
+
+export class Attempt {
+  readonly task: TaskView;
+  readonly claim: { task_id: string; attempt: number | undefined };
+  readonly conversation: string | null;
+  readonly hasEarlierOutput: boolean;
+  readonly hasMoved: boolean;
+  readonly outcomes: Outcomes;
+  readonly children = new Children(this);
+  readonly inboxes = new Inboxes();
+  readonly questionIds = new Set<string | undefined>();
+  /** The numeric suffix of the newest question id, for each question name. */
+  readonly lastSuffixes = new Map<string, number>();
+  readonly messageIds = new Set<string | undefined>();
+  /** The values that `task.keep` has saved for later turns of the conversation, by name. */
+  readonly states = new Map<string, unknown>();
+  /** Wakes the supervisor, blocked writers and message listeners. Operations are woken individually with `wake`. */
+  readonly changed = new Notifier();
+  readonly #controller = new AbortController();
+  readonly signal: AbortSignal = this.#controller.signal;
+  /** True in `muster-agents check`, which only tests a replay and must not change anything on the server. */
+  readonly isCheck: boolean = false;
+  replay: Replay;
+  sentAt = performance.now();
+  hasEnded = false;
+  stopReason: StopReason | null = null;
+  isHandlerRunning = false;
+  /** True if the worker is shutting down. The task is then released before its next step. */
+  isDraining = false;
+  /** When the handler's timeout passes, as a time of `performance.now()`. */
+  timesOutAt = Infinity;
+  /** The timeout or uncaught exception that has ended this try of the task. */
+  failure: Error | undefined;
+  /** Runs a step's function inside the worker's middleware. */
+  wrapStep: ((name: string, work: () => unknown) => unknown) | undefined;
+  /** True once the handler has thrown. Its parallel branches then cannot start new operations. */
+  isFailing = false;
+  /** An error that fails the task even if the handler catches it. */
+  fatalError: Error | undefined;
+  /** True if the response to the last usage report said that a budget is spent. */
+  isBudgetSpent = false;
+  /** The highest `order` among the records that this task inherited as the retry of an earlier task. */
+  lastInheritedOrder = 0;
+  /** How long the task is to sleep, if `parkFor` has interrupted the handler. */
+  sleepMs: number | undefined;
+  readonly #hasBudget: boolean;
+  readonly #budgetCheckedUntil: number;
+  readonly #isReplay: boolean;
+  readonly #recordsError: Error | undefined;
+  #unloadedClaim: Claim | undefined;
+  #isLost = false;
+  #wasRequestRejected = false;
+  #yieldedAt = 0;
+  #isStartDeterministic = false;
+  #sameNameWaits = 0;
+  readonly #wakers = new Map<Scope, () => void>();
+  /** The operations that wait for the server to store their commit, ordered by commit number. */
+  readonly #committing: { commitNumber: number; scope: Scope }[] = [];
+  /** The operations that cannot commit yet, because another branch has unfinished output in the stream. */
+  readonly #blockedFromCommit = new Set<Scope>();
+  readonly #stepControllers = new Map<Scope, AbortController>();
+
+  constructor(
+    readonly transport: Transport,
+    claim: Claim,
+  ) {
+    this.task = claim.task;
+    this.claim = { task_id: claim.task.id, attempt: claim.attempt };
+    this.conversation = claim.conversation ?? null;
+    this.hasEarlierOutput = claim.last_seq > 0;
+    this.hasMoved = claim.moved ?? false;
+    this.#hasBudget = claim.check_budget ?? false;
+    this.#budgetCheckedUntil = claim.has_room ? performance.now() + CLAIM_BUDGET_CHECK_MS : 0;
+    this.#isReplay = (claim.attempt ?? 1) > 1 || Boolean(claim.records);
+    this.#recordsError = claim.recordsError;
+    this.outcomes = new Outcomes(this);
+    this.replay = new Replay({}, claim.attempt ?? 1, serverClock((claim.task as { updated_at?: string }).updated_at));
+    this.#unloadedClaim = claim;
+  }
+
+  get api(): Api {
+    return this.transport.api;
+  }
+
+  /** Whether the handler or one of its operations has yet to return. */
+  get isRunningCode(): boolean {
+    return this.isHandlerRunning || this.replay.root.open.size > 0;
+  }
+
+  /** Whether a step has to check the budget with the server before it starts. */
+  get checksBudget(): boolean {
+    const isCoveredByClaim = this.replay.records.lastOrder === 0 && performance.now() < this.#budgetCheckedUntil;
+    return (this.#hasBudget && !isCoveredByClaim) || this.isBudgetSpent;
+  }
+
+  /** Loads the task's step records, including the pages that did not fit into the claim. */
+  async load(): Promise<void> {
+    const { records: first, checkpoint } = this.#unloadedClaim ?? {};
+    this.#unloadedClaim = undefined;
+    if (!first && !checkpoint) return;
+
+    const records = first ? await this.outcomes.readRecords(first) : [];
+    const error = languageError(records);
+    if (error) return this.failWith(error);
+
+    this.replay = new Replay({ records, checkpoint: checkpoint?.state }, this.replay.attempt, this.replay.now);
+    this.inboxes.restore(this.replay.records);
+    for (const { question, state, attempt, order } of this.replay.records.all()) {
+      if (!attempt) this.lastInheritedOrder = Math.max(this.lastInheritedOrder, order ?? 0);
+      for (const id of [question, ...(state?.former_ids ?? [])]) this.questionIds.add(id);
+      this.messageIds.add(state?.message);
+    }
+  }
+
+  onEvent(event: string, payload: AgentEvent): void {
+    this.outcomes.onEvent(event, payload);
+  }
+
+  /** Ends the attempt. From now on, the task's methods throw `Interrupted`. */
+  end(): void {
+    this.hasEnded = true;
+    this.wakeAll([...this.#wakers.keys()]);
+    this.changed.notify();
+  }
+
+  /** Aborts the handler. Unless the claim is lost, the task is released. */
+  interrupt(reason: StopReason, { isLost = false } = {}): void {
+    this.#isLost ||= isLost;
+    const wasRunning = !this.hasEnded;
+    this.end();
+    if (!wasRunning) return;
+    this.stopReason = reason;
+    // The handler's abort listeners run in its context, so that their exceptions count as the handler's.
+    this.runIn(this.replay.root, () => this.#controller.abort(new Interrupted()));
+  }
+
+  /** Interrupts the handler and parks the task for a fixed time. Its open operations cannot wake the task earlier. */
+  parkFor(ms: number): void {
+    this.sleepMs = ms;
+    this.interrupt("parked");
+  }
+
+  reportUsage(report: Fields): Promise<UsageResponse> {
+    return this.api.request("POST", `${pathOf("tasks", this.task.id)}/usage`, report);
+  }
+
+  throwIfEnded(scope?: Scope): void {
+    if (this.hasEnded || scope?.isAborted) throw new Interrupted();
+  }
+
+  /** Returns the scope in which the caller runs. Throws `Interrupted` if that scope or its try has ended. */
+  scope(): Scope {
+    const context = currentContext.getStore();
+    const ownContext = context?.attempt === this ? context : undefined;
+    this.throwIfEnded(ownContext?.scope);
+    if (ownContext && ownContext.generation !== ownContext.scope.generation) throw new Interrupted();
+    return this.replay.nearestOpen(ownContext?.scope);
+  }
+
+  /** Runs the handler, or one try of a step's function. */
+  runIn<T>(scope: Scope, work: () => T): T {
+    this.#markStartDeterministic();
+    return currentContext.run({ attempt: this, scope, generation: scope.generation }, work);
+  }
+
+  // Runs `work` as a new operation, and passes it the record that an earlier attempt stored for the operation, if any.
+  async operation<T>(
+    operation: Operation,
+    work: (scope: Scope, record: StepRecord | undefined) => Promise<T>,
+    within?: Scope,
+  ): Promise<T> {
+    const { replay } = this;
+    const parent = within ?? this.scope();
+    checkedName(operation.name);
+    if (this.#recordsError) {
+      this.failWith(this.#recordsError);
+      throw new Interrupted();
+    }
+    if (this.isFailing && parent === replay.root) throw new Interrupted();
+
+    const isStartDeterministic = this.#isStartDeterministic;
+    const scope = replay.enter(parent, operation, isStartDeterministic);
+    this.#markStartDeterministic();
+    this.changed.notify();
+
+    try {
+      const isMatched = replay.matchRecord(scope, false);
+      // All branches that start together must be registered before any of them writes output or ends.
+      await Promise.resolve();
+      if (!isMatched) await this.#matchRecordLater(scope, isStartDeterministic);
+      this.throwIfEnded(scope);
+      return await work(scope, replay.records.get(scope.key));
+    } catch (error) {
+      if (error instanceof ReplayDiverged) this.failWith(error);
+      throw error;
+    } finally {
+      while (!this.hasEnded && !replay.mayLeave(scope)) await this.#untilWoken(scope);
+      replay.leave(scope);
+      this.#stepControllers.delete(scope);
+      this.#markStartDeterministic();
+      this.#afterLeaving();
+    }
+  }
+
+  /** Signals and wakes operations that have been aborted, because they lost a race or their step's try ended. */
+  signalAborted(scopes: Scope[], reason: Error = new Interrupted()): void {
+    for (const scope of scopes) {
+      this.#stepControllers.get(scope)?.abort(reason);
+      this.#stepControllers.delete(scope);
+      // The event is returned immediately, so that this change is stored in the commit of the race's winner.
+      if (scope.operation.kind === "event") this.wakeAll(this.inboxes.withdraw(scope, this.replay.records));
+    }
+    this.wakeAll(scopes);
+    this.#afterLeaving();
+  }
+
+  signalOf(scope: Scope): AbortSignal {
+    const controller = this.#stepControllers.get(scope) ?? new AbortController();
+    this.#stepControllers.set(scope, controller);
+    return AbortSignal.any([this.signal, controller.signal]);
+  }
+
+  /** Waits until `wake` is called for the scope and the condition holds. */
+  async until(scope: Scope, condition: () => unknown): Promise<void> {
+    this.throwIfEnded(scope);
+    while (!condition()) {
+      await this.#untilWoken(scope);
+      this.throwIfEnded(scope);
+    }
+  }
+
+  wake(scope: Scope): void {
+    this.wakeAll([scope]);
+  }
+
+  wakeAll(scopes: Scope[]): void {
+    for (const scope of scopes) {
+      this.#wakers.get(scope)?.();
+      this.#wakers.delete(scope);
+    }
+  }
+
+  /** Like `until`, but marks the operation as waiting, which allows the supervisor to park the task. */
+  async wait(scope: Scope, wait: Wait, condition: () => unknown): Promise<void> {
+    if (condition()) return;
+
+    this.replay.setWait(scope, wait);
+    const { participant } = scope;
+
+    // In a replay, a child that is being created may turn out to exist and to have ended.
+    const isCall = this.#isReplay && participant?.kind === "call";
+    if (participant) participant.mayHaveEnded = () => condition() || (isCall && this.children.isSending);
+    this.changed.notify();
+
+    await this.until(scope, condition);
+    if (participant) participant.mayHaveEnded = undefined;
+    this.replay.setWait(scope, undefined);
+    this.changed.notify();
+  }
+
+  /**
+   * Writes output to the task's stream. Callers often do not await a write, so a programming mistake throws
+   * synchronously. The end of the task only rejects the promise, because an exception would crash a callback.
+   */
+  write(output: Output): Promise<void> {
+    let scope: Scope;
+    try {
+      scope = currentContext.getStore()?.attempt === this ? this.scope() : this.#scopeOfOutsideWrite();
+    } catch (error) {
+      return awaitedLater(Promise.reject(error as Error));
+    }
+
+    this.replay.write(scope, output);
+    this.sendOutbox();
+
+    if (this.replay.outbox.isFull) return this.changed.until(() => this.hasEnded || !this.replay.outbox.isFull);
+    if (performance.now() - this.#yieldedAt < YIELD_AFTER_MS) return Promise.resolve();
+
+    // A handler that awaits nothing else must not starve the connection.
+    this.#yieldedAt = performance.now();
+    return nextTurn().then(() => this.#markStartDeterministic());
+  }
+
+  /**
+   * Calls `write`, which changes records and returns their keys. Resolves once the server has stored those records
+   * together with a `step` part.
+   */
+  async commit(scope: Scope, write: () => string[]): Promise<void> {
+    if (!this.replay.mayCommit(scope)) {
+      this.#blockedFromCommit.add(scope);
+      // The branch that blocks this one may have to end an operation first.
+      this.replay.setOrder(scope, undefined);
+      this.#afterLeaving();
+      await this.until(scope, () => {
+        if (this.replay.mayCommit(scope)) return true;
+        this.#blockedFromCommit.add(scope);
+        return false;
+      });
+    }
+
+    this.throwIfEnded(scope);
+    const commitNumber = this.replay.commit(scope, write());
+    this.#wakeBlocked();
+    await this.#untilStored(scope, commitNumber);
+  }
+
+  /** Commits that an operation has begun to wait. */
+  commitWaiting(scope: Scope, changes: RecordChanges, part?: Part): Promise<void> {
+    if (part) scope.buffered.push(part);
+    return this.commit(scope, () => [this.replay.record(scope, { ...changes, status: "waiting" }).key]);
+  }
+
+  /** Commits an operation's end. */
+  finish(scope: Scope, changes: RecordChanges, part?: Part): Promise<void> {
+    if (part) scope.buffered.push(part);
+    return this.commit(scope, () => [this.replay.finish(scope, changes).key]);
+  }
+
+  /**
+   * Writes the recorded output of an operation that finished in an earlier attempt, unless the stream already has it.
+   */
+  async replayOutput(scope: Scope, record: StepRecord): Promise<void> {
+    if (record.state?.output_omitted && record.attempt === 0) {
+      warn(
+        `task ${this.task.id}: step '${record.name}' wrote too much output to store. This retry reuses the step's ` +
+          "result, but cannot stream the step's output again",
+      );
+    }
+    if (this.replay.restoreOutput(scope, record)) await this.commit(scope, () => [scope.key]);
+    else this.sendOutbox();
+  }
+
+  /** Stores the pending records without making any output final. The total `charged` is sent in the same request. */
+  save(scope: Scope, charged?: string): Promise<void> {
+    this.#wakeBlocked();
+    return this.#untilStored(scope, this.replay.save(charged));
+  }
+
+  // Flags the records in this scope that the replay has not reached, and warns about them.
+  reportUnreachedRecords(scope: Scope): void {
+    const names = this.replay.flagUnreached(scope).map(({ name, key }) => `'${name || key}'`);
+    if (names.length === 0) return;
+    const advice = "If you renamed a step, set `formerly` to its former name. Otherwise the step runs again.";
+    warn(
+      `task ${this.task.id}: the replay did not reach the recorded operations ${names.slice(0, 10).join(", ")}. ` +
+        `${advice}`,
+    );
+    this.replay.save();
+  }
+
+  /** Sends pending records and log lines periodically, so that people can follow a long step. */
+  reportProgress(): void {
+    const { replay } = this;
+    if (this.hasEnded) return;
+    for (const scope of replay.working) {
+      const isUnseen = scope.operation.kind === "step" && scope.key && !scope.isRecorded;
+      if (isUnseen && scope.startedMs + LONG_STEP_MS < replay.now()) replay.record(scope, { status: "running" });
+    }
+    if (replay.records.hasPending || !replay.logs.isEmpty) replay.save();
+    this.sendOutbox();
+  }
+
+  async send(action: Action, fields: Fields = {}): Promise<void> {
+    if (this.#isLost) return;
+    this.sentAt = performance.now();
+    await this.interruptIfClaimLost(this.transport.send(action, { ...this.claim, ...fields }));
+  }
+
+  /**
+   * Returns the response to a request that needs the claim. If the claim is lost, it interrupts the attempt and returns
+   * `undefined`.
+   */
+  async interruptIfClaimLost<T>(request: Promise<T>): Promise<T | undefined> {
+    try {
+      return await request;
+    } catch (error) {
+      if (!(error instanceof MusterError && ["claim_lost", "task_not_active"].includes(error.code))) throw error;
+      this.interrupt(reasonOfStatus(error.details.status), { isLost: true });
+      return undefined;
+    }
+  }
+
+  /** Resolves once the server has stored all output, records and log lines, or has rejected a request. */
+  async flush(): Promise<void> {
+    const { replay } = this;
+    while (replay.records.hasPending || !replay.logs.isEmpty) replay.save();
+    this.sendOutbox();
+    await this.changed.until(() => this.#isLost || this.#wasRequestRejected || replay.outbox.isFlushed);
+  }
+
+  sendOutbox(): void {
+    const next = this.replay.outbox.take();
+    if (next) void this.#sendFrom(next);
+  }
+
+  async #sendFrom(first: [Action, Fields]): Promise<void> {
+    const { outbox } = this.replay;
+    try {
+      for (let next: typeof first | undefined = first; next; next = outbox.take()) {
+        await this.send(...next);
+        outbox.acknowledge();
+        const firstUnstored = this.#committing.findIndex(({ commitNumber }) => commitNumber > outbox.storedCommits);
+        const storedCommits = this.#committing.splice(0, firstUnstored === -1 ? Infinity : firstUnstored);
+        this.wakeAll(storedCommits.map(({ scope }) => scope));
+        this.changed.notify();
+      }
+    } catch (error) {
+      this.#wasRequestRejected = true;
+      this.failWith(withStepName(error as Error, outbox.recordsInFlight.at(-1)));
+    }
+  }
+
+  failWith(error: Error): void {
+    this.fatalError ??= error;
+    this.interrupt("lost");
+  }
+
+  /**
+   * Finds the scope for a write from outside the handler's async context, such as a listener on a shared emitter. The
+   * write is attributed to the running step if there is exactly one.
+   */
+  #scopeOfOutsideWrite(): Scope {
+    const root = this.scope();
+    if (root.open.size === 0) return root;
+    const [only, other] = this.replay.working;
+    if (only?.operation.kind === "step" && only.order === undefined && !other) return only;
+
+    // An exception in such a listener would end the process.
+    this.failWith(
+      new Fatal(
+        "a callback wrote output, but Muster cannot determine which step the output belongs to. Inside " +
+          "the step, wrap the callback with Node's AsyncResource.bind()",
+      ),
+    );
+
+    throw new Interrupted();
+  }
+
+  async #untilStored(scope: Scope, commitNumber: number): Promise<void> {
+    this.#committing.push({ commitNumber, scope });
+    this.sendOutbox();
+    await this.until(scope, () => this.replay.outbox.storedCommits >= commitNumber);
+  }
+
+  async #matchRecordLater(scope: Scope, isStartDeterministic: boolean): Promise<void> {
+    await nextTurn();
+    const isDecided = (): boolean => scope.matchGroup?.matcher.isDecided ?? false;
+
+    if (!isStartDeterministic && !isDecided()) {
+      this.#sameNameWaits += 1;
+      if (this.#sameNameWaits <= SAME_NAME_WAITS_MAX) {
+        const deadline = performance.now() + SAME_NAME_WAIT_MS;
+        while (!isDecided()) {
+          const wasNotified = await this.changed.wait(deadline - performance.now());
+          if (!wasNotified) break;
+        }
+        // Only the waits that were in vain count against the limit.
+        if (isDecided()) this.#sameNameWaits -= 1;
+      }
+    }
+
+    this.replay.matchRecord(scope, true);
+  }
+
+  /**
+   * Marks the time until the microtask queue is empty as deterministic. An operation that starts in this time directly
+   * follows another operation, and therefore starts at the same point in a replay.
+   */
+  #markStartDeterministic(): void {
+    if (this.#isStartDeterministic) return;
+    this.#isStartDeterministic = true;
+    queueMicrotask(() => process.nextTick(() => (this.#isStartDeterministic = false)));
+  }
+
+  #afterLeaving(): void {
+    const next = this.replay.nextToLeave;
+    // The wake-up is delayed, so that the branch that continues now starts its next operation first.
+    if (next && this.#wakers.has(next)) setImmediate(() => this.wake(next));
+    this.#wakeBlocked();
+    this.changed.notify();
+  }
+
+  #wakeBlocked(): void {
+    const unblocked = [...this.#blockedFromCommit].filter((scope) => scope.isAborted || this.replay.mayCommit(scope));
+    for (const scope of unblocked) this.#blockedFromCommit.delete(scope);
+    this.wakeAll(unblocked);
+  }
+
+  #untilWoken(scope: Scope): Promise<void> {
+    return new Promise((resolve) => this.#wakers.set(scope, resolve));
+  }
+}

@@ -1,0 +1,245 @@
+// Creates a task's children. It batches many children into one request, and queues those that exceed the server's limit
+// on open children or have to wait for a budget.
+
+import { setTimeout as sleep } from "node:timers/promises";
+import { pathOf } from "../../client/http/api.js";
+import { MusterError, NotFound } from "../../client/errors.js";
+import { agentId, isDid } from "../../client/tasks/targets.js";
+import type { Fields } from "../../client/values.js";
+import type { Attempt } from "./attempt.js";
+import { checkedDepth, checkedJson } from "../replay/encoding.js";
+import { throwFatalIfPermanent } from "../errors.js";
+import type { Child } from "./outcomes.js";
+
+const BATCH_MAX = 100;
+/** A batch ends at the first child that exceeds this size. */
+const BATCH_CHARS = 128 * 1024;
+/**
+ * The reason given when a child without a record is cancelled. A later try finds that child by its idempotency key,
+ * recognises this reason, and creates a new child.
+ */
+const ABANDONED_REASON = "its call was abandoned";
+/**
+ * How often a task that occupies a slot checks whether its children can start. Most waiting tasks are parked sooner.
+ */
+const WATCH_MS = 2_500;
+/** A replay checks sooner. Otherwise polling parents could pass the slot that their children need among themselves. */
+const FIRST_WATCH_MS = 100;
+/** How often a task that cannot be parked retries a child whose price did not fit the budget. */
+const BUDGET_POLL_MS = 5_000;
+
+export interface ChildCreation {
+  request: { task: Fields; record: number | undefined };
+  /** Whether the child is still needed. */
+  isNeeded(): boolean;
+  done(outcome: Child | Error): void;
+}
+
+export interface CreationResult {
+  child?: Child;
+  refusal?: Fields & { reason: string; message?: string; wait_ms?: number };
+}
+
+export const refusalError = (refusal: CreationResult["refusal"] = { reason: "internal_error" }): MusterError =>
+  new MusterError(refusal.message ?? refusal.reason, refusal.reason, refusal);
+
+/**
+ * Returns how long to wait if a budget has rejected a child's price, and 0 otherwise. If the budget is set to fail
+ * instead of waiting, this function fails the task. The handler must not catch that error, because a replay after a
+ * refund would take a different path.
+ */
+export function budgetWaitMs(attempt: Attempt, refusal: CreationResult["refusal"]): number {
+  if (refusal?.reason === "budget_spent" && refusal.wait_ms === undefined) attempt.failWith(refusalError(refusal));
+  return refusal?.wait_ms ?? 0;
+}
+
+export const hasEnded = ({ status }: Child): boolean => status !== "pending" && status !== "in_progress";
+
+export class Children {
+  /**
+   * How long the task may sleep while children wait for the budget, or 0 if none waits. The server may wake it sooner.
+   */
+  budgetWaitMs = 0;
+  readonly #overBudget: ChildCreation[] = [];
+  readonly #attempt: Attempt;
+  #queue: ChildCreation[] = [];
+  /** How many more open children the server allows. The number is unknown until the server rejects a child. */
+  #capacity = Infinity;
+  #endedCount = 0;
+  readonly #idsByDid = new Map<string, Promise<string>>();
+  #lookups = 0;
+  #isCreating = false;
+  #isWatching = false;
+  /** The children that could not start at the last check, but might start if this task were parked. */
+  #blockedChildIds = new Set<string>();
+
+  constructor(attempt: Attempt) {
+    this.#attempt = attempt;
+  }
+
+  /** Whether a request is in flight, or about to be. */
+  get isSending(): boolean {
+    return this.#isCreating || this.#lookups > 0;
+  }
+
+  /** Whether children are queued. Unless `isSending` is true, they wait because of the limit on open children. */
+  get hasQueued(): boolean {
+    return this.#queue.length > 0;
+  }
+
+  /** Whether this attempt waits for a child that cannot start, possibly because the attempt occupies its slot. */
+  get areBlocked(): boolean {
+    return this.#blockedChildIds.size > 0 && this.#awaitedChildIds().some((child) => this.#blockedChildIds.has(child));
+  }
+
+  /** Starts polling the server to keep `areBlocked` up to date. */
+  watch(): void {
+    if (this.#isWatching || this.#attempt.isCheck) return;
+    this.#isWatching = true;
+    void this.#watch();
+  }
+
+  create(creation: ChildCreation): void {
+    // The request is sent later, in a batch. An error at that point would not reach the operation that caused it.
+    const request = checkedJson("a child's options", creation.request) as ChildCreation["request"];
+    checkedDepth("a child's input and options", request.task);
+
+    const provider = request.task.provider_agent_id;
+    if (isDid(provider)) return void this.#createForDid(provider, { ...creation, request });
+    this.#queue.push({ ...creation, request });
+    this.#startSending();
+  }
+
+  onChildEnded(): void {
+    this.#endedCount += 1;
+    this.#capacity += 1;
+    this.#startSending();
+  }
+
+  async #createForDid(did: string, creation: ChildCreation): Promise<void> {
+    const lookup = this.#idsByDid.get(did) ?? agentId(this.#attempt.api, did).catch(throwFatalIfPermanent);
+    this.#idsByDid.set(did, lookup);
+    this.#lookups += 1;
+
+    try {
+      creation.request.task.provider_agent_id = await lookup;
+      this.create(creation);
+    } catch (error) {
+      this.#idsByDid.delete(did);
+      creation.done(error as Error);
+    }
+
+    this.#lookups -= 1;
+    this.#attempt.changed.notify();
+  }
+
+  #awaitedChildIds(): string[] {
+    return this.#attempt.replay.waits.flatMap(({ children = [] }) => [...children]);
+  }
+
+  async #watch(): Promise<void> {
+    const attempt = this.#attempt;
+    const { replay } = attempt;
+    const pause = (ms: number): Promise<void> => sleep(ms, undefined, { ref: false });
+    await pause(FIRST_WATCH_MS);
+    if (attempt.hasEnded) return;
+
+    const wakesSoon = replay.waits.some(({ until = Infinity }) => until < replay.now() + WATCH_MS);
+    if (replay.attempt === 1 || !(wakesSoon || replay.listening.length > 0)) await pause(WATCH_MS);
+
+    for (; !attempt.hasEnded; await pause(WATCH_MS)) {
+      try {
+        if (this.#awaitedChildIds().length > 0) await this.#refreshBlocked();
+      } catch (error) {
+        // An older server does not have this route.
+        if (error instanceof NotFound) return;
+      }
+    }
+  }
+
+  async #refreshBlocked(): Promise<void> {
+    const { api, task, transport, changed } = this.#attempt;
+    const path = `${pathOf("tasks", task.id)}/children/queued`;
+    const queued = await api.request<{ for_rule: string[]; for_worker: string[] }>("GET", path);
+    this.#blockedChildIds = new Set([...queued.for_rule, ...(transport.needsSlot ? queued.for_worker : [])]);
+    if (this.areBlocked) changed.notify();
+  }
+
+  #waitForBudget(creation: ChildCreation, ms: number): void {
+    if (this.#overBudget.length === 0) void this.#retryOverBudget();
+    this.#overBudget.push(creation);
+    this.budgetWaitMs = Math.min(ms, this.budgetWaitMs || ms);
+  }
+
+  async #retryOverBudget(): Promise<void> {
+    await sleep(BUDGET_POLL_MS, undefined, { ref: false });
+    if (this.#attempt.hasEnded) return;
+    this.#queue = [...this.#overBudget.splice(0), ...this.#queue];
+    this.budgetWaitMs = 0;
+    this.#startSending();
+  }
+
+  #startSending(): void {
+    if (this.#isCreating || this.#queue.length === 0 || this.#capacity <= 0) return;
+    this.#isCreating = true;
+    // The supervisor may be about to park the task, which would drop the request.
+    this.#attempt.changed.notify();
+    // The microtask lets all calls that start together join the same batch.
+    queueMicrotask(() => void this.#sendAll());
+  }
+
+  async #sendAll(): Promise<void> {
+    for (let batch = this.#takeBatch(); batch.length > 0 && !this.#attempt.hasEnded; batch = this.#takeBatch()) {
+      await this.#send(batch).catch((error: Error) => batch.forEach((creation) => creation.done(error)));
+    }
+    this.#isCreating = false;
+    this.#attempt.changed.notify();
+  }
+
+  #takeBatch(): ChildCreation[] {
+    const batch: ChildCreation[] = [];
+    for (let chars = 0; batch.length < Math.min(BATCH_MAX, this.#capacity) && chars < BATCH_CHARS; ) {
+      const next = this.#queue.shift();
+      if (!next) break;
+      if (!next.isNeeded()) continue;
+      batch.push(next);
+      chars += JSON.stringify(next.request).length;
+    }
+    return batch;
+  }
+
+  async #send(batch: ChildCreation[]): Promise<void> {
+    const { api, task, outcomes } = this.#attempt;
+    const endedCountBefore = this.#endedCount;
+    this.#capacity -= batch.length;
+    const children = batch.map(({ request }) => request);
+    const results = await api.request<CreationResult[]>("POST", `${pathOf("tasks", task.id)}/children`, { children });
+
+    const deferred: ChildCreation[] = [];
+    for (const [index, creation] of batch.entries()) {
+      const { child, refusal } = results[index] ?? {};
+      if (refusal?.setting === "limits.open_children_max" && refusal.limit !== 0) {
+        deferred.push(creation);
+      } else if (!child) {
+        this.#capacity += 1;
+        const ms = creation.isNeeded() ? budgetWaitMs(this.#attempt, refusal) : 0;
+        if (ms > 0) this.#waitForBudget(creation, ms);
+        else creation.done(refusalError(refusal));
+      } else if (child.status === "cancelled" && (child.error as Fields | null)?.message === ABANDONED_REASON) {
+        this.#capacity += 1;
+        creation.request.task.key = `${String(creation.request.task.key)}+`;
+        this.#queue.unshift(creation);
+      } else if (creation.isNeeded() || this.#attempt.hasEnded) {
+        creation.done(child);
+        if (hasEnded(child)) outcomes.childEnded(child);
+      } else {
+        // The call's race or try ended before the child had a record, so the server cannot cancel the child by itself.
+        await api.request("POST", `${pathOf("tasks", child.id)}/cancel`, { reason: ABANDONED_REASON }).catch(() => {});
+      }
+    }
+
+    if (deferred.length === 0) return;
+    this.#queue = [...deferred, ...this.#queue];
+    this.#capacity = this.#endedCount - endedCountBefore;
+  }
+}

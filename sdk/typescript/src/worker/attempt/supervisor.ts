@@ -1,0 +1,281 @@
+// Runs a handler and reports the outcome to the server. The task is completed, failed, released for another worker, or
+// parked. To park a task is to release it while it waits, with the conditions under which the server wakes it again.
+
+import { inSpan } from "../../client/tasks/tracing.js";
+import { type Attempt, warn } from "./attempt.js";
+import { captureConsole } from "./console.js";
+import { errorToJson, isFatal, Retry, RetryLater, TimedOut } from "../errors.js";
+import { awaitsHandover, hasRunningStep } from "../operations/handover.js";
+import { checkBudget } from "../operations/usage.js";
+import type { Wait } from "../replay/scope.js";
+import { sendStates } from "../operations/turn-states.js";
+import type { StopReason } from "./stop-reason.js";
+import { extendDeadline } from "../operations/waits.js";
+
+/** How long a waiting task keeps its slot before it is parked. A quick answer then needs no replay. */
+const HOLD_MS = 2_000;
+/** A longer replay costs more, so the task keeps its slot for one more period per this many records, up to a minute. */
+const RECORDS_PER_HOLD = 200;
+const HOLDS_MAX = 30;
+/** Enough time for branches that start together to reach their operations. */
+const SHORT_HOLD_MS = 20;
+/** How long a task sleeps if it waits only because background children use up its limit on open children. */
+const CAPACITY_POLL_MS = 5_000;
+/**
+ * A task that is parked to let its child run sleeps longer with each attempt. Otherwise it would take the slot back at
+ * once.
+ */
+const YIELD_MS_PER_ATTEMPT = 1_000;
+const YIELD_MS_MAX = 30_000;
+const DELAY_MS_MAX = 30 * 86_400_000;
+
+interface ParkRequest {
+  waits: Wait[];
+  listensForMessages: boolean;
+  blocksChild: boolean;
+}
+
+type HandlerOutcome = { output: unknown } | { error: unknown } | ParkRequest;
+
+export async function supervise(attempt: Attempt, handler: () => Promise<unknown>, timeoutMs?: number): Promise<void> {
+  captureConsole();
+  try {
+    await attempt.load().catch((error: Error) => {
+      warn(`task ${attempt.task.id}: cannot read the step records: ${error.message}`);
+      attempt.interrupt("lost");
+    });
+
+    // Only a first run checks the budget here, because a replay may have no new work to pay for.
+    if (!attempt.hasEnded && attempt.checksBudget && attempt.replay.records.size === 0) {
+      await checkBudget(attempt, attempt.replay.root).catch((error: unknown) => {
+        if (!attempt.hasEnded) throw error;
+      });
+    }
+
+    const outcome = attempt.hasEnded ? undefined : await runHandler(attempt, handler, timeoutMs);
+    if (outcome && "error" in outcome && !attempt.fatalError) return await fail(attempt, outcome.error);
+    if (outcome && "output" in outcome) {
+      attempt.replay.checkOutput(attempt.replay.root);
+      attempt.reportUnreachedRecords(attempt.replay.root);
+    }
+
+    await flush(attempt);
+    if (attempt.sleepMs) await attempt.send("release", { wake_at_first: true, sleep_ms: attempt.sleepMs });
+    else if (!outcome) await attempt.send("release", { delay_ms: 0, reason: "the worker is shutting down" });
+    else if ("waits" in outcome) await park(attempt, outcome);
+    else if ("output" in outcome) await complete(attempt, outcome.output);
+  } catch (error) {
+    attempt.interrupt("lost");
+    await attempt.transport.reportFailure(attempt, error);
+    await attempt.flush();
+    await attempt.send("fail", { error: errorToJson(error), retry: false });
+  }
+}
+
+async function flush(attempt: Attempt): Promise<void> {
+  await attempt.flush();
+  if (attempt.fatalError) throw attempt.fatalError;
+}
+
+/** Returns `undefined` if the attempt was interrupted from outside, or is to be handed over. */
+async function runHandler(
+  attempt: Attempt,
+  handler: () => Promise<unknown>,
+  timeoutMs: number | undefined,
+): Promise<HandlerOutcome | undefined> {
+  const { replay, changed, task, children, outcomes } = attempt;
+  let returned: HandlerOutcome | undefined;
+  let parking: ParkRequest | undefined;
+
+  const settle = (outcome: HandlerOutcome): void => {
+    if ((parking || attempt.stopReason === "timed_out") && "output" in outcome) {
+      warn(
+        `task ${task.id}: the handler continued after the task was parked or timed out, so its result is ` +
+          "ignored. A catch block may have swallowed the `Interrupted` error that stops the handler. Rethrow " +
+          "Interrupted if you catch it.",
+      );
+    }
+
+    returned = outcome;
+    attempt.isHandlerRunning = false;
+    attempt.isFailing = "error" in outcome;
+    changed.notify();
+  };
+
+  const timer = timeoutMs === undefined ? undefined : startTimeout(attempt, timeoutMs);
+  attempt.isHandlerRunning = true;
+  attempt
+    .runIn(replay.root, () => inSpan(task, attempt.signal, handler))
+    .then(
+      (output) => settle({ output }),
+      (error: unknown) => settle({ error }),
+    );
+
+  try {
+    while (!attempt.hasEnded) {
+      // Steps in other branches may finish and commit first. Otherwise the next try would repeat them.
+      if (returned && replay.working.size === 0) {
+        // A step that the handler has not awaited must still run before the task completes.
+        if ("output" in returned && awaitsHandover(attempt)) break;
+        attempt.end();
+        return returned;
+      }
+
+      const isIdle = replay.isWaiting || (!returned && (awaitsBackoff(attempt) || mayInterruptListeners(attempt)));
+      if (!isIdle || children.isSending || outcomes.messageReaders > 0) {
+        await changed.wait();
+      } else if (awaitsHandover(attempt) && !hasRunningStep(replay.root)) {
+        break;
+      } else if (!(await holdSlotUntilChange(attempt))) {
+        if (awaitsHandover(attempt)) break;
+        replay.checkWaits();
+        parking = {
+          waits: replay.waits,
+          listensForMessages: replay.listening.length > 0,
+          blocksChild: children.areBlocked,
+        };
+        attempt.interrupt("parked");
+      }
+    }
+
+    if (!attempt.hasEnded) attempt.interrupt("shutdown");
+    return attempt.failure ? { error: attempt.failure } : parking;
+  } finally {
+    clearTimeout(timer);
+  }
+}
+
+function awaitsBackoff({ replay: { working } }: Attempt): boolean {
+  for (const { participant } of working) {
+    if (!participant?.awaitsBackoff) return false;
+  }
+  return working.size > 0;
+}
+
+/**
+ * Whether the task only listens for messages and has a reason to give up its slot. Listening inside a step does not
+ * count, because the step's function may be doing other work, which parking would repeat.
+ */
+function mayInterruptListeners(attempt: Attempt): boolean {
+  const { working, listening } = attempt.replay;
+  if (!attempt.children.areBlocked && !awaitsHandover(attempt)) return false;
+  return [...working].every((scope) => scope.operation.kind !== "step" && listening.includes(scope));
+}
+
+function startTimeout(attempt: Attempt, ms: number): NodeJS.Timeout {
+  attempt.timesOutAt = performance.now() + ms;
+  return setTimeout(() => abortWith(attempt, new TimedOut(`the handler took longer than ${ms} ms`), "timed_out"), ms);
+}
+
+/** Fails this try of the task without waiting for the handler or its steps, which may never return. */
+export function abortWith(attempt: Attempt, error: Error, reason: StopReason): void {
+  if (attempt.hasEnded) return;
+  for (const scope of attempt.replay.working) {
+    if (scope.operation.kind === "step" && scope.key && scope.order === undefined) {
+      attempt.replay.recordFailure(scope, error, { error: errorToJson(error) });
+    }
+  }
+  attempt.failure = error;
+  attempt.interrupt(reason);
+}
+
+const timersMs = (waits: Wait[], now: number): number[] => waits.map(({ until = Infinity }) => until - now);
+
+const asDelay = (ms: number): number => Math.max(0, Math.min(Math.round(ms), DELAY_MS_MAX));
+
+/** Keeps the slot of a waiting task for a while. Returns whether anything has happened meanwhile. */
+async function holdSlotUntilChange({ replay, changed, transport, outcomes, children }: Attempt): Promise<boolean> {
+  const { count } = changed;
+  const hasChanged = async (ms?: number): Promise<boolean> => (await changed.wait(ms)) || changed.count !== count;
+  const wakesSoon = (): boolean => timersMs(replay.waits, replay.now()).some((ms) => ms <= HOLD_MS);
+
+  // A handler that polls may sleep so briefly that it would never be parked, so a blocked child gets the slot at once.
+  if (children.areBlocked && wakesSoon()) return hasChanged(0);
+  if (await hasChanged(SHORT_HOLD_MS)) return true;
+
+  const { waits } = replay;
+  if (!children.areBlocked && waits.some(({ keepsSlot }) => keepsSlot?.())) return hasChanged();
+  if (children.areBlocked || waits.some(({ needsNewAttempt }) => needsNewAttempt)) return false;
+  if (wakesSoon()) return hasChanged();
+  if (children.budgetWaitMs > 0) return false;
+  if (waits.every(({ until, event }) => until !== undefined && event === undefined)) return false;
+
+  const holds = Math.min(HOLDS_MAX, Math.ceil((replay.records.size + 1) / RECORDS_PER_HOLD));
+  for (let hold = 0; hold < holds && !transport.needsSlot; hold += 1) {
+    // The server notifies only the agent that created a child, so the outcome may have to be fetched.
+    if (hold > 0) outcomes.refreshSoon();
+    if (await hasChanged(HOLD_MS)) return true;
+  }
+
+  return false;
+}
+
+function park(attempt: Attempt, { waits, listensForMessages, blocksChild }: ParkRequest): Promise<void> {
+  const tasks = waits.flatMap(({ children = [] }) => [...children]);
+  const unanswered = waits.flatMap(({ question }) => question ?? []);
+  const events = waits
+    .flatMap(({ event }) => event ?? [])
+    .map((name) => [name, attempt.inboxes.forName(name).knownNumber]);
+
+  const { budgetWaitMs, hasQueued } = attempt.children;
+  const awaitsCreation =
+    tasks.length === 0 && waits.some(({ question, event, until }) => !question && !event && until === undefined);
+  const lacksCapacity = awaitsCreation && (hasQueued || budgetWaitMs === 0);
+  const creationMs = Math.min(budgetWaitMs || Infinity, lacksCapacity ? CAPACITY_POLL_MS : Infinity);
+
+  const yieldMs = blocksChild ? Math.min(attempt.replay.attempt * YIELD_MS_PER_ATTEMPT, YIELD_MS_MAX) : 0;
+  const sleepMs = timersMs(waits, attempt.replay.now())
+    .map((ms) => (ms > HOLD_MS ? ms : Math.max(ms, yieldMs)))
+    .reduce((first, ms) => Math.min(first, ms), creationMs);
+
+  return attempt.send("release", {
+    wake_at_first: true,
+    wake_at_message: listensForMessages || undefined,
+    tasks,
+    unanswered,
+    events: events.length > 0 ? Object.fromEntries(events) : undefined,
+    sleep_ms: sleepMs === Infinity ? undefined : asDelay(sleepMs),
+  });
+}
+
+async function complete(attempt: Attempt, output: unknown): Promise<void> {
+  if (attempt.hasEarlierOutput && attempt.replay.outbox.sentChunks === 0) {
+    // Only a chunk discards an earlier attempt's unfinished output.
+    await attempt.send("stream_chunk", { part: { type: "step" }, idempotency_key: "end" });
+  }
+  await sendStates(attempt);
+  await attempt.send("complete", { output });
+}
+
+/**
+ * Warns, but does not stop the retry. The library cannot know whether a step after a failure undid work, like a refund,
+ * or only sent a notification.
+ */
+function warnOfRollback(attempt: Attempt): void {
+  const step = [...attempt.replay.records.all()].reverse().find(({ cleanup }) => cleanup);
+  if (!step) return;
+  warn(
+    `task ${attempt.task.id}: the step '${step.name}' ran after a failure. If it undid earlier steps, throw Fatal ` +
+      "after it, because another try does not repeat those steps.",
+  );
+}
+
+async function fail(attempt: Attempt, error: unknown): Promise<void> {
+  const { replay } = attempt;
+  const failed = replay.failures.prepareRetry(error, replay.root);
+  if (!isFatal(error) && !failed[0]?.state?.exhausted) warnOfRollback(attempt);
+  await flush(attempt);
+
+  if (error instanceof RetryLater) {
+    await extendDeadline(attempt, error.afterMs);
+    return attempt.send("release", { wake_at_first: true, sleep_ms: asDelay(error.afterMs) });
+  }
+
+  await attempt.transport.reportFailure(attempt, error);
+  await attempt.send("fail", {
+    error: errorToJson(error, failed[0]?.name),
+    retry: !isFatal(error),
+    retry_in_ms: error instanceof Retry ? asDelay(error.afterMs) : undefined,
+    exhausted: failed[0]?.state?.exhausted && !isFatal(error) ? true : undefined,
+  });
+}

@@ -1,0 +1,65 @@
+// The interface between an attempt (one run of a handler) and the server: the claim that it receives, and the actions
+// that it sends.
+
+import { type Api, pathOf } from "../../client/http/api.js";
+import { MusterError } from "../../client/errors.js";
+import type { Fields, TaskView } from "../../client/values.js";
+import type { Attempt } from "./attempt.js";
+import type { Checkpoint } from "../replay/checkpoint.js";
+import type { RecordPage } from "./outcomes.js";
+import type { StepRecord } from "../replay/records.js";
+import type { Signer } from "../deals/signing.js";
+
+export type Action = "stream_chunk" | "renew" | "release" | "complete" | "fail";
+
+/** Carries an attempt's requests. A worker's socket and a hosted agent's connection both implement it. */
+export interface Transport {
+  readonly api: Api;
+  /** Whether all slots are in use, so that a waiting task would keep other tasks from running. */
+  readonly needsSlot: boolean;
+  /** The functions that a test runs in place of steps, by step name. */
+  readonly stepMocks?: ReadonlyMap<string, (...args: unknown[]) => unknown>;
+  readonly signer?: Signer;
+  /**
+   * Whether an uncaught exception fails the attempt that caused it. A host of agents handles such exceptions itself.
+   */
+  readonly containsUncaught?: boolean;
+  send(action: Action, payload: Fields): Promise<unknown>;
+  reportFailure(attempt: Attempt, error: unknown): void | Promise<void>;
+}
+
+export interface Claim {
+  task: TaskView;
+  attempt: number | undefined;
+  last_seq: number;
+  checkpoint?: { state: Checkpoint | null } | null | undefined;
+  records?: RecordPage | undefined;
+  /** Set if the task may have records that could not be read. Any operation could then repeat finished work. */
+  recordsError?: Error;
+  conversation?: string | undefined;
+  check_budget?: boolean | undefined;
+  has_room?: boolean | undefined;
+  moved?: boolean | undefined;
+}
+
+export interface UsageResponse {
+  wait_ms: number;
+  is_spent: boolean;
+}
+
+export function sendByRest(api: Api, action: Action, payload: Fields): Promise<unknown> {
+  const path = `${pathOf("tasks", String(payload.task_id))}/${action.replace("stream_", "")}`;
+  return api.request(action === "complete" || action === "fail" ? "PUT" : "POST", path, payload);
+}
+
+/** Adds the step's name to the error with which the server rejected its record. */
+export function withStepName(error: Error, record: StepRecord | undefined): Error {
+  if (!(error instanceof MusterError) || !record?.name) return error;
+  const hint =
+    error.code === "payload_too_large"
+      ? " Store large data as a file, or ask the operator to increase `limits.step_result_bytes_max`."
+      : "";
+  return new MusterError(`step '${record.name}' cannot be stored: ${error.message}${hint}`, error.code, {
+    step: record.name,
+  });
+}

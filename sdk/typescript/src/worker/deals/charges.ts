@@ -1,0 +1,72 @@
+// Takes payment for a task: either the price that its handler declares, or `task.charge` amounts up to its `up_to`
+// limit.
+
+import { toDecimal, toMicros } from "../../client/agents/amounts.js";
+import type { Amount } from "../../client/tasks/options.js";
+import type { Attempt } from "../attempt/attempt.js";
+import { checkedAmount } from "../replay/encoding.js";
+import { Fatal } from "../errors.js";
+import { isFinished, ROOT } from "../replay/records.js";
+import { orderStep } from "../operations/race-waits.js";
+import { replayOutcome, requestOperation, retryOrThrow } from "../operations/steps.js";
+
+/** An agent cannot pay itself. */
+const isOwnTask = ({ task }: Attempt): boolean => task.client_agent_id === task.provider_agent_id;
+
+/**
+ * Throws unless the escrow covers the price. The server rejects unpaid tasks, but this task may have been submitted
+ * before the price was declared.
+ */
+export function requirePrice(attempt: Attempt, price: bigint): void {
+  const { task, replay } = attempt;
+  if (attempt.isCheck || task.agreement_id || isOwnTask(attempt)) return;
+
+  // A raised price does not apply to work that has begun.
+  if (task.escrow === "held" && replay.records.inside(ROOT).length > 0) return;
+
+  const escrowed = task.escrow === "held" ? toMicros(task.price ?? 0) : 0n;
+  if (escrowed < price) {
+    throw new Fatal(
+      `the price of '${task.capability}' is ${toDecimal(price)}, but this task has ${toDecimal(escrowed)} ` +
+        `in escrow: submit the task with a price of ${toDecimal(price)}, or negotiate a deal`,
+    );
+  }
+}
+
+function chargeError({ task }: Attempt, charged: bigint, amount: bigint): Fatal | undefined {
+  const prefix = `cannot charge ${toDecimal(amount)}`;
+  if (!task.up_to) return new Fatal(`${prefix}: the client must set \`up_to\` when it submits the task`);
+  const remaining = toMicros(task.up_to) - charged;
+  if (amount <= remaining) return undefined;
+  return new Fatal(`${prefix}: only ${toDecimal(remaining)} of the task's \`up_to\` limit is left`);
+}
+
+export async function charge(attempt: Attempt, rawAmount: Amount): Promise<void> {
+  const amount = checkedAmount("a charge", rawAmount);
+  const about = toDecimal(amount);
+
+  // The record's key omits the amount. Otherwise a replay that computes a different amount would charge again.
+  const operation = {
+    ...requestOperation({ name: "charge", about, isEffect: true }),
+    name: "charge",
+    label: `charge ${about}`,
+  };
+
+  await attempt.operation(operation, async (scope, record) => {
+    if (isFinished(record)) return replayOutcome(attempt, scope, record);
+    if (scope.participant) await orderStep(attempt, scope, scope.participant);
+    attempt.throwIfEnded(scope);
+
+    // Nothing is awaited between here and `save`, so that the record and the new total are always sent together.
+    const isFree = isOwnTask(attempt);
+    if (!isFree) {
+      const charged = toMicros(attempt.task.charged ?? 0);
+      const error = chargeError(attempt, charged, amount);
+      if (error) return retryOrThrow(attempt, scope, error, {});
+      attempt.task.charged = toDecimal(charged + amount);
+    }
+
+    attempt.replay.finish(scope, { status: "completed" });
+    return attempt.save(scope, isFree ? undefined : attempt.task.charged);
+  });
+}

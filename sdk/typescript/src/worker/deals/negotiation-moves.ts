@@ -1,0 +1,90 @@
+// Reads a price negotiation, and signs and sends a move (an offer, acceptance or rejection) for the buyer or the
+// seller.
+
+import { toDecimal, toMicros } from "../../client/agents/amounts.js";
+import { type Api, pathOf } from "../../client/http/api.js";
+import type { Fields } from "../../client/values.js";
+import type { Attempt } from "../attempt/attempt.js";
+import { currentPrice, type Move, type NegotiationState } from "./bargaining.js";
+import { isNotFound, isPermanent } from "../errors.js";
+import { type SigningIdentity, Signer } from "./signing.js";
+import { acceptStatement, offerStatement } from "./statements.js";
+
+export interface Negotiation {
+  id: string;
+  status: "open" | "accepted" | "rejected" | "expired";
+  round: number;
+  client_agent_id: string;
+  provider_agent_id: string;
+  max_amount: string | null;
+  terms: Fields;
+  offers: { agent_id: string; amount: string; signature: string | null }[];
+  ended_by: string | null;
+  reason: string | null;
+  agreement_id: string | null;
+  expires_at: string;
+}
+
+/** A hosted agent has no signer of its own, and takes its key from the environment. */
+export const signingIdentity = ({ transport, api }: Attempt): Promise<SigningIdentity> =>
+  (transport.signer ?? new Signer(api)).identity();
+
+/** Returns `undefined` if the negotiation was erased together with one of its agents. */
+export async function readNegotiation(api: Api, id: string): Promise<Negotiation | undefined> {
+  try {
+    return await api.request<Negotiation>("GET", pathOf("negotiations", id));
+  } catch (error) {
+    if (isNotFound(error)) return undefined;
+    throw error;
+  }
+}
+
+/** Returns the negotiation only if it is open and has no offer after this round. */
+export async function readIfAtRound(api: Api, id: string, round: number): Promise<Negotiation | undefined> {
+  const negotiation = await readNegotiation(api, id);
+  return negotiation?.status === "open" && negotiation.round === round ? negotiation : undefined;
+}
+
+/** Summarizes the offers. The library handles only negotiations that the buyer has opened, so there is always a bid. */
+export function negotiationState({ offers, client_agent_id, max_amount }: Negotiation): NegotiationState {
+  const bids = offers.filter(({ agent_id }) => agent_id === client_agent_id);
+  const asks = offers.filter(({ agent_id }) => agent_id !== client_agent_id);
+  return {
+    bid: toMicros(bids.at(-1)?.amount),
+    ask: asks.length > 0 ? toMicros(asks.at(-1)?.amount) : undefined,
+    bids: bids.length,
+    asks: asks.length,
+    isBidSigned: Boolean(bids.at(-1)?.signature),
+    amountMax: max_amount === null ? undefined : toMicros(max_amount),
+  };
+}
+
+function moveRequest({ agent, key }: SigningIdentity, negotiation: Negotiation, move: Move): Fields {
+  if (move.kind === "reject") return { reason: move.reason };
+  const { id, round, offers } = negotiation;
+  if (move.kind === "counter") {
+    const number = offers.filter(({ agent_id }) => agent_id === agent).length + 1;
+    const signature = key.sign(offerStatement(negotiation, agent, number, move.amount));
+    return { amount: toDecimal(move.amount), after_round: round, signature };
+  }
+
+  const state = negotiationState(negotiation);
+  const price = currentPrice(state);
+  const signature = key.sign(acceptStatement(negotiation, agent, { ...state, price }));
+  return { amount: toDecimal(price), key: `${id}:${round}`, signature };
+}
+
+/**
+ * Sends a move. A rejection is ignored if the negotiation has changed meanwhile, because the change gets its own
+ * response.
+ */
+export async function makeMove(attempt: Attempt, negotiation: Negotiation, move: Move): Promise<void> {
+  const { id, round } = negotiation;
+  const request = moveRequest(await signingIdentity(attempt), negotiation, move);
+  attempt.throwIfEnded(attempt.scope());
+  try {
+    await attempt.api.request("POST", `${pathOf("negotiations", id)}/${move.kind}`, request);
+  } catch (error) {
+    if (!isPermanent(error) || (await readIfAtRound(attempt.api, id, round))) throw error;
+  }
+}

@@ -1,0 +1,39 @@
+// Builds the texts that an agent signs in a negotiation. They are built locally, so that the server cannot make an
+// agent sign something else. docs/signing.md has their format.
+
+import { createHash } from "node:crypto";
+import { isFields } from "../../client/values.js";
+
+interface Session {
+  id: string;
+  terms: unknown;
+}
+
+/**
+ * Serializes JSON as RFC 8785 specifies. The text is built directly, because an object would put its integer keys
+ * first.
+ */
+export function canonicalJson(value: unknown): string {
+  if (Array.isArray(value)) return `[${value.map(canonicalJson).join()}]`;
+  if (!isFields(value)) return JSON.stringify(value);
+  const names = Object.keys(value).sort();
+  return `{${names.map((name) => `${JSON.stringify(name)}:${canonicalJson(value[name])}`).join()}}`;
+}
+
+function statement(purpose: string, { id, terms }: Session, fields: (string | number | bigint)[]): string {
+  const hash = createHash("sha256").update(canonicalJson(terms)).digest("hex");
+  return ["muster-sig-v1", purpose, id, ...fields, hash].join("\n");
+}
+
+/** `number` counts only the signer's offers, from 1. */
+export function offerStatement(session: Session, signer: string, number: number, amount: bigint): string {
+  return statement("negotiation.offer", session, [signer, number, amount]);
+}
+
+export function acceptStatement(
+  session: Session,
+  signer: string,
+  { price, bid, ask }: { price: bigint; bid: bigint; ask: bigint | undefined },
+): string {
+  return statement("negotiation.accept", session, [signer, price, bid, ask ?? "-"]);
+}

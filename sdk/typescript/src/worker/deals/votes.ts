@@ -1,0 +1,86 @@
+// Opens a team's vote and waits for its result, and casts a member's ballot.
+
+import { type Api, pathOf } from "../../client/http/api.js";
+import type { Team } from "../../client/agents/accounts.js";
+import { isId } from "../../client/tasks/targets.js";
+import { isFields } from "../../client/values.js";
+import type { Attempt } from "../attempt/attempt.js";
+import { Fatal, isNotFound, printable } from "../errors.js";
+import { receiveDeal } from "../operations/events.js";
+import { idempotencyKey, requestStep } from "../operations/steps.js";
+
+const DAY_MS = 86_400_000;
+
+/** The input of a handler for `"vote"`. */
+export interface VoteInput {
+  team_id: string;
+  /** The team's name. */
+  team: string;
+  vote_id: string;
+  /** The question. */
+  text: string;
+  options: string[];
+}
+
+/** The options of `task.vote`. */
+export interface VoteOptions {
+  /** How long the vote stays open if some members do not vote. The default is one day. */
+  timeoutMs?: number | undefined;
+}
+
+async function teamId(api: Api, team: string): Promise<string> {
+  if (isId(team)) return team;
+  const [first, second] = (await api.list<Team>("/api/v1/teams")).filter(({ name }) => name === team);
+  if (!first) {
+    throw new Fatal(`this agent is not in a team named '${team}': check the name, or add the agent to the team`);
+  }
+  if (second) throw new Fatal(`this agent is in several teams named '${team}': pass the team's id`);
+  return first.id;
+}
+
+export async function vote(
+  attempt: Attempt,
+  team: string,
+  question: string,
+  options: readonly string[],
+  { timeoutMs = DAY_MS }: VoteOptions,
+): Promise<string | null> {
+  if (!(Number.isFinite(timeoutMs) && timeoutMs > 0)) throw new Fatal("the `timeoutMs` of a vote must be positive");
+
+  async function open(): Promise<string> {
+    const { api, task } = attempt;
+    const path = `${pathOf("teams", await teamId(api, team))}/votes`;
+    const key = await idempotencyKey(attempt);
+    const request = { question, options, period_s: Math.ceil(timeoutMs / 1_000), key, waiting_task_id: task.id };
+    return (await api.request<{ vote_id: string }>("POST", path, request)).vote_id;
+  }
+
+  for (;;) {
+    const id = await requestStep(attempt, { name: `vote in ${team}`, about: [question, options] }, open);
+    const result = await receiveDeal(attempt, id, timeoutMs + DAY_MS);
+    // The server withdraws a vote when its task ends. This task must therefore be a retry, and it opens a new vote.
+    if (isFields(result) && result.withdrawn) continue;
+    if (isFields(result) && "winner" in result) return result.winner as string | null;
+    throw new Fatal(`the vote in the team '${team}' has no result, because the team or the vote was erased`);
+  }
+}
+
+export async function castBallot(attempt: Attempt, option: unknown): Promise<void> {
+  const { team_id, vote_id, options } = attempt.task.input as VoteInput;
+  if (option === undefined || option === null) return;
+  if (!options.includes(option as string)) {
+    throw new Fatal(
+      `the vote handler returned ${printable(option)}, which is not one of the options ${printable(options)}. ` +
+        "Return an option, or null to abstain",
+    );
+  }
+
+  await requestStep(attempt, { name: "cast the ballot", about: option }, async () => {
+    try {
+      await attempt.api.request("POST", `${pathOf("teams", team_id)}/votes/${vote_id}/ballot`, { option });
+    } catch (error) {
+      // The vote has closed, perhaps because an earlier attempt cast this ballot.
+      if (!isNotFound(error)) throw error;
+    }
+  });
+}

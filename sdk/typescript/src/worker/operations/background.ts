@@ -1,0 +1,159 @@
+// Implements the steps that start work without waiting for it: background child tasks, instructions posted to a
+// conversation, and schedules. Setting a conversation's title is also here.
+
+import { pathOf } from "../../client/http/api.js";
+import { declare } from "../../client/tasks/declarations.js";
+import { MusterError } from "../../client/errors.js";
+import { inputIdentity } from "../../client/files/file-values.js";
+import type { TurnOptions } from "../../client/tasks/options.js";
+import * as scheduleApi from "../../client/tasks/schedules.js";
+import { ONLY_CALLS_STREAM, taskRequest, turnRequest } from "../../client/tasks/submission.js";
+import { resolveTarget, type Target, withProviderId } from "../../client/tasks/targets.js";
+import { splitTarget, type TaskType } from "../../client/typed/task-type.js";
+import type { Fields } from "../../client/values.js";
+import type { Attempt } from "../attempt/attempt.js";
+import { type CallOptions, variantOf, warnOfOwnKey } from "./calls.js";
+import { digest } from "../replay/digests.js";
+import { checkedJson } from "../replay/encoding.js";
+import { Fatal, throwFatalIfPermanent } from "../errors.js";
+import { ensureChild, ID_SUFFIX, recordedChild, type StartedChild } from "./started-children.js";
+import { deliveryStep, idempotencyKey, libraryStep, operationOf, runOnce } from "./steps.js";
+
+const TITLE_CHARS_MAX = 200;
+
+/** The options of `task.post`. */
+export interface PostOptions extends TurnOptions {
+  /**
+   * The name of the conversation to post to, instead of the task's own conversation. Muster looks up the name among the
+   * conversations of the task's end user.
+   */
+  conversation?: string | undefined;
+}
+
+const taskPath = ({ task }: Attempt): string => pathOf("tasks", task.id);
+
+const schedulePath = (attempt: Attempt, name: string): string =>
+  pathOf("schedules", name).replace("/api/v1", taskPath(attempt));
+
+/** Whether the server rejected a request because the task is not in a conversation. Retrying cannot fix that. */
+const lacksConversation = (error: unknown): boolean =>
+  error instanceof MusterError && error.code === "invalid_payload" && error.details.field === "conversation";
+
+export async function start(
+  attempt: Attempt,
+  callee: Target | TaskType,
+  rawInput: unknown,
+  { id, stream, ...rest }: CallOptions,
+): Promise<string> {
+  if (stream) throw new Fatal(ONLY_CALLS_STREAM);
+
+  const { target, type, options, recordedAs } = resolveTarget(callee, rest);
+  warnOfOwnKey(rest);
+  const input = checkedJson("a child's input", rawInput);
+  const task = taskRequest(target, input, options, Boolean(type));
+
+  async function create(): Promise<StartedChild> {
+    checkedJson("a child's options", task);
+    const key = await idempotencyKey(attempt);
+    const request = { ...(await withProviderId(attempt.api, task).catch(throwFatalIfPermanent)), key };
+    return { child: await ensureChild(attempt, request), request };
+  }
+
+  const identity = {
+    name: `start ${recordedAs}`,
+    id: `${id || digest(inputIdentity(input, options.files))}${ID_SUFFIX}`,
+  };
+  const operation = { ...operationOf(identity, []), variant: id ? undefined : variantOf(recordedAs, options) };
+  const { child, request } = (await runOnce(attempt, operation, create, {})) as StartedChild;
+
+  // In a retry, the step's recorded result names the child of the earlier task, so the current child is preferred.
+  return recordedChild(attempt, request) ?? child;
+}
+
+export async function post(
+  attempt: Attempt,
+  instruction: unknown,
+  { target, conversation, ...options }: PostOptions & { target?: string | TaskType | undefined },
+): Promise<void> {
+  const turn = turnRequest("instruction", checkedJson("an instruction", instruction), target, options);
+  const query = conversation === undefined ? "" : `?conversation=${encodeURIComponent(conversation)}`;
+
+  async function send(): Promise<void> {
+    checkedJson("an instruction's options", turn);
+    const key = options.key ?? (await idempotencyKey(attempt));
+    try {
+      await attempt.api.request("POST", `${taskPath(attempt)}/turns${query}`, { ...turn, key });
+    } catch (error) {
+      if (lacksConversation(error)) {
+        throw new Fatal("this task is not part of a conversation: pass `conversation` to specify where to post");
+      }
+      // A mismatch means that an earlier attempt posted the instruction with different text, and was lost before it
+      // recorded the step.
+      if (!(error instanceof MusterError && error.code === "idempotency_mismatch") || options.key) throw error;
+    }
+  }
+
+  await deliveryStep(attempt, "post an instruction", send, [turn.instruction, splitTarget(target)[0], conversation]);
+}
+
+export async function setTitle(attempt: Attempt, rawInput: string): Promise<void> {
+  // Muster counts code points.
+  const title = Array.from(rawInput.trim()).slice(0, TITLE_CHARS_MAX).join("");
+
+  async function patch(): Promise<void> {
+    try {
+      await attempt.api.request("PATCH", `${taskPath(attempt)}/conversation`, { title });
+    } catch (error) {
+      if (!lacksConversation(error)) throw error;
+      throw new Fatal(
+        "this task is not part of a conversation: pass `conversation` when you submit this task or its root task",
+      );
+    }
+  }
+
+  await deliveryStep(attempt, "set the title", patch, [title]);
+}
+
+export async function schedule(
+  attempt: Attempt,
+  name: string,
+  target: string | TaskType,
+  input: unknown,
+  timing: scheduleApi.ScheduleTerms,
+): Promise<unknown> {
+  if ("user" in timing) {
+    throw new Fatal(
+      "task.schedule() does not accept `user`, because the schedule always belongs to the task's end user",
+    );
+  }
+
+  const request: Fields = scheduleApi.scheduleRequest(target, checkedJson("a schedule's input", input), timing);
+  const path = schedulePath(attempt, name);
+
+  const readStored = async (): Promise<unknown> => {
+    const stored = await scheduleApi.listSchedules(attempt.api, `${taskPath(attempt)}/schedules`);
+    return stored.find((one) => one.name === name);
+  };
+
+  const put = (): Promise<unknown> => {
+    checkedJson("a schedule", request);
+    return declare(attempt.api, path, request, readStored);
+  };
+  return libraryStep(attempt, { name: `schedule ${name}` }, put, [request]);
+}
+
+export function schedules(attempt: Attempt): Promise<unknown> {
+  const read = (): Promise<unknown> => scheduleApi.listSchedules(attempt.api, `${taskPath(attempt)}/schedules`);
+  // The fixed id makes a replay match parallel calls by their position alone.
+  return libraryStep(attempt, { name: "list schedules", id: "schedules" }, read, []);
+}
+
+export async function deleteSchedule(attempt: Attempt, name: string): Promise<unknown> {
+  const path = schedulePath(attempt, name);
+  return libraryStep(
+    attempt,
+    { name: `delete schedule ${name}` },
+    () => scheduleApi.deleteSchedule(attempt.api, path),
+    [name],
+  );
+}

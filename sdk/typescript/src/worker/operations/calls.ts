@@ -1,0 +1,519 @@
+// Implements `task.call`, which runs one child task, and `task.map`, which runs one child task for each input. Each
+// child has a step record, through which a replay finds the same child again.
+
+import { pathOf } from "../../client/http/api.js";
+import type { TaskFailed } from "../../client/errors.js";
+import { inputIdentity } from "../../client/files/file-values.js";
+import type { TaskOptions } from "../../client/tasks/options.js";
+import { ONLY_CALLS_STREAM, taskRequest } from "../../client/tasks/submission.js";
+import { resolveTarget, isId, type Target } from "../../client/tasks/targets.js";
+import { decodeOutput, type TaskType, TypeMismatch } from "../../client/typed/task-type.js";
+import { asText, type Fields, type Json, type Part, type TaskView, textOf } from "../../client/values.js";
+import { type Attempt, warnOnce } from "../attempt/attempt.js";
+import { type ChildCreation, hasEnded } from "../attempt/children.js";
+import { digest } from "../replay/digests.js";
+import { checkedJson, decodeResult, encodeResult } from "../replay/encoding.js";
+import { ChildFailed, Fatal, ReplayDiverged } from "../errors.js";
+import type { Child } from "../attempt/outcomes.js";
+import type { RecordChanges, RecordState, StepRecord } from "../replay/records.js";
+import { Relay } from "./relay.js";
+import { orderOutcome } from "./race-waits.js";
+import type { Scope } from "../replay/scope.js";
+
+/** The server's default limit on the open children of one task. */
+const MAP_LIMIT = 1_000;
+/** A batch of `map` results ends at the first result that exceeds this size, so that its commit fits in one request. */
+const PULL_CHARS = 128 * 1024;
+/** The approximate size of a record without its result. */
+const RECORD_CHARS = 600;
+
+/** The options of a child task. */
+export interface CallOptions extends TaskOptions {
+  /**
+   * A name that you choose for this call, such as "translate-title". A replay finds the existing child task by this
+   * name, so the child is not created twice. If you omit `id`, the replay looks for a child with the same target and
+   * input.
+   */
+  id?: string;
+  /**
+   * If true, the child's output also appears live in the parent task's stream. Only `task.call` accepts this option.
+   */
+  stream?: boolean | undefined;
+}
+
+/** The options of `task.map`. */
+export interface MapOptions extends Omit<CallOptions, "stream"> {
+  /**
+   * The maximum number of child tasks that this `task.map` call keeps open at once. At the limit, the next child is
+   * submitted only after another child ends. The default is 1,000.
+   */
+  limit?: number;
+}
+
+/** The result of one child task of `map`. It contains either `output` or `error`. */
+export type MapResult<Input = Json, Output = Json> = { index: number; input: Input } & (
+  | { output: Output; error?: undefined }
+  | { error: TaskFailed; output?: undefined }
+);
+
+const taskPart = ({ id, capability, status }: Child): Part => ({
+  type: "task",
+  id,
+  task_id: id,
+  name: capability,
+  status,
+});
+
+/** Whether a call has ended. A failed call counts too, because another try would find the same failed child. */
+const hasCallEnded = (
+  record: StepRecord | undefined,
+): record is StepRecord & { status: "completed" | "caught" | "failed" } =>
+  record?.status === "completed" || record?.status === "caught" || record?.status === "failed";
+
+/**
+ * Returns a hash that distinguishes calls to the same agent id, whose record keys omit the capability and the agreement.
+ * @internal
+ */
+export function variantOf(recordedAs: string, { capability, agreement_id }: TaskOptions): string | undefined {
+  return isId(recordedAs) ? digest([capability, agreement_id]) : undefined;
+}
+
+function checkInput(record: StepRecord | undefined, inputDigest: string, name: string): void {
+  if (record?.digest && record.digest !== inputDigest) {
+    throw new ReplayDiverged(
+      `the call '${name}' differs from the call that an earlier attempt made with the same id. A replay must ` +
+        "use the same target and input. Compute any changing value, such as a timestamp, in a step",
+    );
+  }
+}
+
+/** A replay finds a child by the key that the library generates, which therefore replaces the caller's key. */
+export function warnOfOwnKey({ key }: Pick<TaskOptions, "key">): void {
+  if (key) warnOnce("The `key` option has no effect on a child task, so it does not prevent duplicates.");
+}
+
+/**
+ * Builds the request that creates a child. Its idempotency key makes it safe to repeat. A call that was withdrawn gets
+ * a new key, so that it does not find its cancelled child.
+ */
+function creationRequest(task: Fields, key: string, record: StepRecord | undefined): ChildCreation["request"] {
+  const suffix = record?.status === "withdrawn" ? `-${record.tries}` : "";
+  const continues = record?.status === "pending" || (record?.status === "withdrawn" && record.attempt);
+  return {
+    task: { ...task, key: digest(key) + suffix },
+    record: continues ? record.number : undefined,
+  };
+}
+
+// Returns the record fields that describe the outcome of a child that has ended.
+async function outcomeFields({ api }: Attempt, child: Child, knownText?: string): Promise<RecordChanges> {
+  if (child.status !== "completed") return { status: "caught", error: child.error };
+  const { output } = child.output_omitted ? await api.request<TaskView>("GET", pathOf("tasks", child.id)) : child;
+  const text = output === null ? (knownText ?? textOf((await api.turn(child.id)).parts)) : "";
+  return { status: "completed", error: undefined, ...encodeResult("a child's result", text || output) };
+}
+
+async function createChild(attempt: Attempt, scope: Scope, request: ChildCreation["request"]): Promise<Child> {
+  let created: Child | Error | undefined;
+  const done = (outcome: Child | Error): void => {
+    created = outcome;
+    attempt.wake(scope);
+  };
+  attempt.children.create({ request, done, isNeeded: () => !scope.isAborted });
+  await attempt.wait(scope, {}, () => created);
+  if (created instanceof Error) throw created;
+  return created as Child;
+}
+
+/**
+ * Restores how much of the child's output an earlier attempt has copied to this task's stream. A retry is a new task
+ * with its own stream, so it copies from the start.
+ */
+function restoreRelay(scope: Scope, task: Fields, record: StepRecord | undefined): void {
+  scope.state.relayed = 0;
+  if (record?.status !== "waiting" || !record.child || !record.attempt) return;
+  const { relayed = 0, relayed_text, restart } = record.state ?? {};
+  Object.assign(scope.state, { relayed, relayed_text, restart });
+  // In the record's output, this part has to precede those that name it as their parent.
+  scope.final = [taskPart({ id: record.child, capability: asText(task.capability ?? scope.label), status: "pending" })];
+}
+
+async function awaitChildEnd(attempt: Attempt, scope: Scope, id: string, streams: boolean): Promise<Child> {
+  const { outcomes } = attempt;
+  outcomes.listen(`child:${id}`, () => attempt.wake(scope));
+  attempt.children.watch();
+  const relay = streams && !attempt.isCheck ? new Relay(attempt, scope, id) : undefined;
+
+  try {
+    await (relay?.follow() ?? attempt.wait(scope, { children: [id] }, () => outcomes.child(id)));
+    await orderOutcome(attempt, scope, outcomes.timeOf(`child:${id}`));
+    if (relay) await relay.drain();
+  } finally {
+    relay?.close();
+  }
+
+  return outcomes.child(id) as Child;
+}
+
+async function runCall(attempt: Attempt, scope: Scope, task: Fields, record: StepRecord | undefined): Promise<void> {
+  const { outcomes, replay } = attempt;
+  if (task.stream) restoreRelay(scope, task, record);
+
+  let id = record?.status === "waiting" ? record.child : undefined;
+  if (!id) {
+    const child = await createChild(attempt, scope, creationRequest(task, scope.key, record));
+    id = child.id;
+    await attempt.commitWaiting(scope, { child: id }, taskPart(child));
+  }
+
+  const text = record?.state?.text;
+  // A call that was imported from an older library's checkpoint has no digest, and the claim does not include its
+  // child's outcome. If the checkpoint has the child's text, the call's `order` is already set.
+  if (record?.status === "waiting" && !record.digest) {
+    const child = await attempt.api.request<TaskView>("GET", pathOf("tasks", id));
+    if (hasEnded(child)) outcomes.childEnded(child);
+  }
+
+  const child = await awaitChildEnd(attempt, scope, id, Boolean(task.stream));
+  const end = await outcomeFields(attempt, child, text);
+  if (text === undefined) await attempt.finish(scope, end, taskPart(child));
+  else replay.record(scope, { ...end, order: scope.order, ended_ms: scope.startedMs });
+}
+
+export function call(
+  attempt: Attempt,
+  callee: Target | TaskType,
+  rawInput: unknown,
+  { id, stream, ...rest }: CallOptions,
+): Promise<unknown> {
+  // A task that was sent directly to an agent has no attempts. Only a new attempt can retract output that was copied
+  // from a child whose worker was lost.
+  if (stream && attempt.claim.attempt === undefined) {
+    throw new Fatal(
+      "the `stream` option works only in queued tasks. This task was sent directly to the agent, so " +
+        "remove `stream` from task.call()",
+    );
+  }
+
+  const { target, type, options, recordedAs } = resolveTarget(callee, rest);
+  warnOfOwnKey(rest);
+  const input = checkedJson("a call's input", rawInput);
+  const identity = inputIdentity(input, options.files);
+  const name = asText(id || `${recordedAs}:${digest(identity)}`);
+
+  const operation = {
+    kind: "call",
+    name: `call:${name}`,
+    label: asText(id || target),
+    digest: digest([recordedAs, identity]),
+    variant: id ? undefined : variantOf(recordedAs, options),
+  } as const;
+
+  const task = { ...taskRequest(target, input, options, Boolean(type)), ...(stream && { stream: true }) };
+
+  const output = attempt.operation(operation, async (scope, earlierRecord) => {
+    checkInput(earlierRecord, operation.digest, name);
+    if (hasCallEnded(earlierRecord)) await attempt.replayOutput(scope, earlierRecord);
+    else await runCall(attempt, scope, task, earlierRecord);
+    const record = attempt.replay.records.get(scope.key) as StepRecord;
+    if (record.status === "completed") return decodeResult(record);
+    const error = new ChildFailed(record.error);
+    attempt.replay.recordFailure(scope, error);
+    throw error;
+  });
+
+  return type ? output.then((json) => decodeOutput(type, json)) : output;
+}
+
+/**
+ * Runs the children of one `task.map`. Each wait of the handler for its next batch of results is an operation, called a
+ * pull. Records are committed only during a pull, so the handler can write output and run other operations between two
+ * results.
+ */
+class MapRun {
+  readonly #attempt: Attempt;
+  readonly #parent: Scope;
+  readonly #key: string;
+  readonly #digests: string[];
+  /**
+   * The key of a map to an agent's id omits the capability and the agreement, so each record stores their hash here.
+   */
+  readonly #state: RecordState;
+  readonly #capability: string | undefined;
+  /** The indexes of the inputs that have no child yet, in reverse order. */
+  readonly #unstartedIndexes: number[] = [];
+  /** The input index of each open child, by the child's id. */
+  readonly #openChildren = new Map<string, number>();
+  /** The input indexes that each pull yielded in an earlier attempt, by the number of the pull. */
+  readonly #recordedPulls = new Map<number, number[]>();
+  #lastRecordedPull = 0;
+  #unfinishedCount = 0;
+  readonly #creationResults: { index: number; outcome: Child | Error }[] = [];
+  readonly #endedChildIds: string[] = [];
+  #currentPull: Scope | undefined;
+  isClosed = false;
+
+  constructor(
+    attempt: Attempt,
+    readonly target: string,
+    readonly inputs: unknown[],
+    readonly limit: number,
+    readonly id: unknown,
+    readonly taskOf: (input: unknown) => Fields,
+    options: TaskOptions,
+  ) {
+    const variant = id ? undefined : variantOf(target, options);
+    this.#state = variant === undefined ? {} : { variant };
+    this.#capability = variant && options.capability?.trim().toLowerCase();
+    this.#attempt = attempt;
+    this.#parent = attempt.scope();
+    this.#digests = inputs.map((input) => digest([target, inputIdentity(input, options.files)]));
+    this.#key = attempt.replay.nextKey(this.#parent, `map:${asText(id || `${target}:${digest(this.#digests)}`)}`);
+    inputs.forEach((_, index) => this.#restore(index));
+    this.#unstartedIndexes.reverse();
+  }
+
+  record(index: number): StepRecord {
+    return this.#attempt.replay.records.get(this.#keyOf(index)) as StepRecord;
+  }
+
+  /** Waits for more children to end, and returns the indexes of their inputs. */
+  pull(pullNumber: number): Promise<number[]> {
+    const name = `${this.#key.slice(this.#parent.key.length + 1)}/pull`;
+    const work = (scope: Scope): Promise<number[]> =>
+      pullNumber <= this.#lastRecordedPull ? this.#replay(scope, pullNumber) : this.#run(scope, pullNumber);
+    this.#attempt.throwIfEnded(this.#parent);
+    return this.#attempt.operation({ name }, work, this.#parent);
+  }
+
+  #keyOf(index: number): string {
+    return `${this.#key}/call:${index}#1`;
+  }
+
+  #restore(index: number): void {
+    const record = this.#attempt.replay.reach(this.#keyOf(index));
+    checkInput(record, this.#digests[index] ?? "", asText(this.id));
+    if (record?.state?.variant && record.state.variant !== this.#state.variant) this.#diverge();
+    const pull = record?.state?.pull ?? 0;
+    if (hasCallEnded(record)) {
+      const indexes = this.#recordedPulls.get(pull) ?? [];
+      indexes.push(index);
+      this.#recordedPulls.set(pull, indexes);
+      this.#lastRecordedPull = Math.max(this.#lastRecordedPull, pull);
+    } else if (record?.status === "waiting" && record.child) {
+      this.#unfinishedCount += 1;
+      this.#watch(index, record.child);
+    } else {
+      this.#unstartedIndexes.push(index);
+    }
+  }
+
+  #diverge(): never {
+    const error = new ReplayDiverged(
+      `the map() calls to ${this.target} started in a different order than in an earlier attempt: give each call ` +
+        "an id",
+    );
+    this.#attempt.failWith(error);
+    throw error;
+  }
+
+  #watch(index: number, child: string): void {
+    this.#openChildren.set(child, index);
+    this.#attempt.children.watch();
+    this.#attempt.outcomes.listen(`child:${child}`, () => {
+      this.#endedChildIds.push(child);
+      this.#wake();
+    });
+  }
+
+  #wake(): void {
+    if (this.#currentPull) this.#attempt.wake(this.#currentPull);
+  }
+
+  async #replay(scope: Scope, pullNumber: number): Promise<number[]> {
+    const orderOf = (index: number): number => this.record(index).order ?? 0;
+    const indexes = (this.#recordedPulls.get(pullNumber) ?? []).sort((a, b) => orderOf(a) - orderOf(b));
+    const records = indexes.map((index) => this.record(index));
+    const unwritten = records.filter(({ marks }) => !marks);
+    this.#attempt.replay.setOrder(scope, records.at(-1)?.order);
+
+    const lastRecord = records.at(-1);
+    if (lastRecord) scope.participant?.restore(lastRecord);
+
+    scope.final = records.flatMap(({ marks, output = [] }) => (marks ? output : []));
+    scope.buffered = unwritten.flatMap(({ output = [] }) => output);
+    if (unwritten.length > 0) await this.#attempt.commit(scope, () => unwritten.map(({ key }) => key));
+    return indexes;
+  }
+
+  async #run(scope: Scope, pullNumber: number): Promise<number[]> {
+    this.#currentPull = scope;
+    scope.isRestored = this.#openChildren.size > 0;
+    for (;;) {
+      this.#createMore();
+      const children = { [Symbol.iterator]: () => this.#openChildren.keys() };
+      await this.#attempt.wait(
+        scope,
+        { children },
+        () => this.#creationResults.length + this.#endedChildIds.length > 0,
+      );
+      if (this.#creationResults.length > 0) await this.#commitCreated(scope);
+      if (this.#endedChildIds.length > 0) return this.#commitEnded(scope, pullNumber);
+    }
+  }
+
+  #createMore(): void {
+    for (; this.#unfinishedCount < this.limit; this.#unfinishedCount += 1) {
+      const index = this.#unstartedIndexes.pop();
+      if (index === undefined) return;
+      const key = this.#keyOf(index);
+      const task = this.taskOf(this.inputs[index]);
+      const done = (outcome: Child | Error): void => {
+        this.#creationResults.push({ index, outcome });
+        this.#wake();
+      };
+      const isNeeded = (): boolean => !this.isClosed && !this.#parent.isAborted;
+
+      this.#attempt.children.create({
+        request: creationRequest(task, key, this.#attempt.replay.records.get(key)),
+        done,
+        isNeeded,
+      });
+    }
+  }
+
+  async #commitCreated(scope: Scope): Promise<void> {
+    const { replay } = this.#attempt;
+    const created = this.#creationResults.splice(0);
+    const children = created.flatMap(({ index, outcome }) =>
+      outcome instanceof Error ? [] : [{ index, child: outcome }],
+    );
+
+    // An attempt that was lost may have created a child under this key for another map.
+    for (const { child } of children) {
+      if (this.#capability && child.capability.trim().toLowerCase() !== this.#capability) this.#diverge();
+    }
+
+    const write = ({ index, child }: (typeof children)[number]): string => {
+      const key = this.#keyOf(index);
+      const name = `${asText(this.id || this.target)}[${index}]`;
+      const tries = (replay.records.get(key)?.tries ?? 0) + 1;
+
+      const fields = {
+        kind: "call",
+        name,
+        digest: this.#digests[index],
+        child: child.id,
+        tries,
+        started_ms: replay.now(),
+      } as const;
+
+      scope.buffered.push(taskPart(child));
+      this.#watch(index, child.id);
+      return replay.put(this.#parent, key, { ...fields, status: "waiting", state: this.#state }).key;
+    };
+
+    if (children.length > 0) await this.#attempt.commit(scope, () => children.map(write));
+
+    for (const { outcome } of created) {
+      if (outcome instanceof Error) throw outcome;
+    }
+  }
+
+  #orderFirstEnd(scope: Scope): Promise<void> {
+    const timeOf = (child = ""): number | undefined => this.#attempt.outcomes.timeOf(`child:${child}`);
+    this.#endedChildIds.sort((a, b) => (timeOf(a) ?? 0) - (timeOf(b) ?? 0));
+    return orderOutcome(this.#attempt, scope, timeOf(this.#endedChildIds[0]));
+  }
+
+  async #commitEnded(scope: Scope, pull: number): Promise<number[]> {
+    const { replay, outcomes } = this.#attempt;
+    const ends: { index: number; child: Child; end: RecordChanges }[] = [];
+    const { participant } = scope;
+    if (participant) await this.#orderFirstEnd(scope);
+
+    let chars = 0;
+    while (this.#endedChildIds.length > 0 && chars < PULL_CHARS) {
+      // In a race, a pull yields only one result, because another branch may come between any two children.
+      if (participant && ends.length > 0) break;
+
+      const child = outcomes.child(this.#endedChildIds.shift() ?? "") as Child;
+      const end = await outcomeFields(this.#attempt, child);
+      ends.push({ index: this.#openChildren.get(child.id) ?? 0, child, end });
+      this.#openChildren.delete(child.id);
+      chars += RECORD_CHARS + JSON.stringify(end).length;
+    }
+
+    this.#unfinishedCount -= ends.length;
+    this.#createMore();
+
+    const write = ({ index, child, end }: (typeof ends)[number]): string => {
+      const endFields = replay.endFields();
+      scope.buffered.push(taskPart(child));
+      replay.setOrder(scope, endFields.order);
+
+      const state = {
+        ...this.#state,
+        ...end.state,
+        pull,
+        ...(participant && { at: participant.position(replay.now()).time }),
+      };
+
+      const changes = { ...end, ...endFields, output: [taskPart(child)], state };
+      return replay.put(this.#parent, this.#keyOf(index), changes).key;
+    };
+
+    await this.#attempt.commit(scope, () => ends.map(write));
+    return ends.map(({ index }) => index);
+  }
+}
+
+async function decodeTypedResult(type: TaskType, json: unknown): Promise<{ output: unknown } | { error: TaskFailed }> {
+  try {
+    return { output: await decodeOutput(type, json) };
+  } catch (error) {
+    if (error instanceof TypeMismatch) return { error };
+    throw error;
+  }
+}
+
+export async function* map(
+  attempt: Attempt,
+  callee: Target | TaskType,
+  rawInput: Iterable<unknown>,
+  { id, limit = MAP_LIMIT, stream, ...rest }: MapOptions & CallOptions,
+): AsyncGenerator<MapResult, void> {
+  if (stream) throw new Fatal(ONLY_CALLS_STREAM);
+  const { target, type, options, recordedAs } = resolveTarget(callee, rest);
+  warnOfOwnKey(rest);
+  if (typeof limit !== "number" || !(limit >= 1)) {
+    throw new Fatal("the `limit` of task.map() must be a number that is 1 or more");
+  }
+
+  const inputs = [...rawInput];
+  const mapRun = new MapRun(
+    attempt,
+    recordedAs,
+    inputs.map((input) => checkedJson("a call's input", input)),
+    limit,
+    id,
+    (input) => taskRequest(target, input, options, Boolean(type)),
+    options,
+  );
+
+  try {
+    let remaining = inputs.length;
+    for (let pull = 1; remaining > 0; pull += 1) {
+      for (const index of await mapRun.pull(pull)) {
+        const record = mapRun.record(index);
+        const end =
+          record.status === "completed" ? { output: decodeResult(record) } : { error: new ChildFailed(record.error) };
+        remaining -= 1;
+        const result = type && !end.error ? await decodeTypedResult(type, end.output) : end;
+        yield { index, input: inputs[index], ...result };
+      }
+    }
+  } finally {
+    mapRun.isClosed = true;
+  }
+}

@@ -1,0 +1,111 @@
+// Implements `task.defer`, which registers a cleanup task that the server submits when this task ends.
+
+import { pathOf } from "../../client/http/api.js";
+import { warnOfUnknown } from "../../client/tasks/options.js";
+import { taskRequest } from "../../client/tasks/submission.js";
+import { splitTarget, type TaskType } from "../../client/typed/task-type.js";
+import type { Fields, Json, TaskView } from "../../client/values.js";
+import { type Attempt, warn } from "../attempt/attempt.js";
+import { digest } from "../replay/digests.js";
+import { checkedJson } from "../replay/encoding.js";
+import { awaitedLater, Fatal, Interrupted, throwFatalIfPermanent } from "../errors.js";
+import { operationOf, runOnce, type StepOptions } from "./steps.js";
+
+/** The options of `task.defer`. */
+export interface DeferOptions {
+  /** With `unsuccessful`, the cleanup runs only if the task fails or is cancelled. The default is `always`. */
+  when?: "always" | "unsuccessful" | undefined;
+}
+
+/** A cleanup task that was registered with `task.defer`. */
+export interface Cleanup {
+  id: string;
+  /** Prevents the cleanup from running. The call is recorded as a step, so a replay does not repeat it. */
+  withdraw: () => Promise<void>;
+}
+
+/**
+ * Describes how a task ended. A task can call `defer` to register a cleanup task. The handler of the cleanup task then
+ * reads `task.outcome` to find out how the original task ended. If the original task's content was deleted, `output`
+ * and `error` are null.
+ */
+export interface TaskOutcome {
+  taskId: string;
+  status: "completed" | "failed" | "cancelled";
+  output: Json;
+  error: Json;
+}
+
+/** @internal */
+export function outcomeOf({ outcome }: TaskView): TaskOutcome | null {
+  if (!outcome) return null;
+  const { task_id, status, output = null, error = null } = outcome;
+  return { taskId: task_id, status, output, error };
+}
+
+/** Runs a step that neither a spent budget nor a shutdown can stop, because the resource to clean up already exists. */
+async function cleanupStep<T>(attempt: Attempt, step: StepOptions, work: () => Promise<T>): Promise<T> {
+  const request = (): Promise<T> => work().catch(throwFatalIfPermanent);
+  return (await runOnce(attempt, operationOf(step, []), request, { isExemptFromBudget: true })) as T;
+}
+
+/** Sends a request with the key of its step, from which the server decides whether a retry inherits the request. */
+async function post(attempt: Attempt, route: string, fields: Fields): Promise<{ id: string }> {
+  const body = { attempt: attempt.claim.attempt, step: attempt.scope().key, ...fields };
+  const path = `${pathOf("tasks", attempt.task.id)}/${route}`;
+  const response = await attempt.interruptIfClaimLost(attempt.api.request<{ id: string }>("POST", path, body));
+  if (!response) throw new Interrupted();
+  return response;
+}
+
+/**
+ * Warns if a repeated step defers a cleanup that it has already withdrawn. The step may have acquired its resource
+ * again, but restoring the cleanup could undo work that was meant to stay.
+ */
+function warnIfWithdrawn(attempt: Attempt, capability: string, id: string): void {
+  const { key, parent } = attempt.scope();
+  if (parent && attempt.replay.records.get(`${key}/step:withdraw ${capability}@${id}#1`)) {
+    warn(
+      `task ${attempt.task.id}: the cleanup '${capability}' will not run, because this step already ` +
+        "cancelled it with withdraw(). The step is now running again, but defer() cannot restore a " +
+        "cancelled cleanup. Move the defer() and withdraw() calls out of the step.",
+    );
+  }
+}
+
+/** @internal */
+export async function defer(
+  attempt: Attempt,
+  target: string | TaskType,
+  rawInput: unknown,
+  options: DeferOptions,
+): Promise<Cleanup> {
+  // The option is checked strictly, because ignoring a misplaced "unsuccessful" would undo the work of a completed
+  // task.
+  const when = typeof options === "object" ? (options.when ?? "always") : undefined;
+  if (when !== "always" && when !== "unsuccessful") {
+    throw new Fatal('the options of task.defer() must be { when: "always" } or { when: "unsuccessful" }');
+  }
+
+  warnOfUnknown("a cleanup", options, ["when"]);
+
+  const [capability, type] = splitTarget(target);
+  const { input = null } = taskRequest(capability, checkedJson("a cleanup's input", rawInput), {}, Boolean(type));
+  const step = { name: `defer ${capability}`, id: digest([input, when]) };
+
+  const id = await cleanupStep(
+    attempt,
+    step,
+    async () => (await post(attempt, "cleanups", { capability, input, when })).id,
+  );
+
+  warnIfWithdrawn(attempt, capability, id);
+
+  const withdraw = async (): Promise<void> => {
+    await cleanupStep(attempt, { name: `withdraw ${capability}`, id }, () =>
+      post(attempt, "cleanups/withdraw", { id }).then(() => null),
+    );
+  };
+
+  return { id, withdraw: () => awaitedLater(withdraw()) };
+}

@@ -1,0 +1,233 @@
+// Implements `task.receive`, which waits for an external event, and `task.url`, which creates a callback URL for such
+// events.
+
+import { setImmediate as nextTurn } from "node:timers/promises";
+import { pathOf } from "../../client/http/api.js";
+import { decodeText } from "../../client/files/charset.js";
+import { InvalidRequest, MusterError } from "../../client/errors.js";
+import type { Json } from "../../client/values.js";
+import type { Attempt } from "../attempt/attempt.js";
+import { checkedString } from "../replay/encoding.js";
+import { errorToJson, Fatal, TimedOut } from "../errors.js";
+import type { Inbox, StoredEvent } from "../replay/event-queues.js";
+import { isFinished, type StepRecord } from "../replay/records.js";
+import { orderOutcome, orderTimer, TIMER_MS_MAX, timerStart } from "./race-waits.js";
+import type { Scope } from "../replay/scope.js";
+import { libraryStep } from "./steps.js";
+import { extendDeadline, extendDeadlineForRetry } from "./waits.js";
+
+/** Only the server can send an event whose name begins with this. */
+export const DEAL_PREFIX = "muster:deal:";
+
+/**
+ * An external event for a task. An event comes from a client's `notify` call or from a request to the task's callback
+ * URL.
+ */
+export interface TaskEvent<Body = Json> {
+  name: string;
+  /** The body parsed as JSON, or null if the body is not JSON. */
+  body: Body;
+  /** The exact bytes of the body. Use these bytes to verify a webhook signature. */
+  raw: Uint8Array;
+  /** The HTTP headers of the callback request. Header names are in lower case. */
+  headers: Record<string, string>;
+  /** The raw query string of the callback request, without the `?`. It is absent if the request had no query string. */
+  query?: string;
+}
+
+export interface ReceiveOptions {
+  timeoutMs?: number;
+  /** The value to return after `timeoutMs`. Without a default, `TimedOut` is thrown. */
+  default?: unknown;
+}
+
+function parseJsonOrNull(text: string): unknown {
+  try {
+    return JSON.parse(text);
+  } catch {
+    return null;
+  }
+}
+
+/**
+ * Converts a stored event. An event that an older library recorded keeps that library's shape, because a later step's
+ * hash may include it.
+ */
+function eventOf({ name, text, base64 = "", headers, query }: StoredEvent, isFromOlderLibrary: boolean): TaskEvent {
+  const raw = new Uint8Array(text === undefined ? Buffer.from(base64, "base64") : Buffer.from(text));
+  if (isFromOlderLibrary) return { name, body: parseJsonOrNull(text ?? "null"), raw, headers: { ...headers } };
+  const event = {
+    name,
+    body: parseJsonOrNull(decodeText(raw, headers?.["content-type"])),
+    raw,
+    headers: { ...headers },
+  };
+  // An event may be a step's argument, so one without a query must keep the hash that released workers have recorded.
+  return query ? { ...event, query } : event;
+}
+
+// A replay builds this text again. Do not reword it, because a parked handler may have passed it to a call.
+const timedOut = (name: string): TimedOut => new TimedOut(`the event '${name}' has not come in time`);
+
+export async function receive(attempt: Attempt, name: string, options: ReceiveOptions): Promise<unknown> {
+  checkedString("an event's name", name);
+  if (!Number.isFinite(options.timeoutMs ?? 0)) throw new Fatal("`timeoutMs` must be a number of milliseconds");
+
+  const { inboxes, replay } = attempt;
+  let ownScope: Scope | undefined;
+
+  async function work(scope: Scope, record: StepRecord | undefined): Promise<StoredEvent | undefined> {
+    ownScope = scope;
+    if (!isFinished(record)) {
+      await runReceive(attempt, scope, record, options);
+    } else if (record.event) {
+      inboxes.undelivered.set(scope, record.result as StoredEvent);
+    } else if (record.status === "caught") {
+      const error = timedOut(name);
+      replay.recordFailure(scope, error);
+      throw error;
+    }
+
+    // A race must be decided before another branch receives its event and acts on it.
+    if (scope.path.some(({ operation }) => operation.kind === "race")) await nextTurn();
+    return inboxes.undelivered.get(scope);
+  }
+
+  try {
+    const event = await attempt.operation({ kind: "event", name: `event:${name}`, label: name }, work);
+    // If the operation lost its race just before it ended, its event has been returned to the queue.
+    attempt.throwIfEnded(ownScope);
+    if (ownScope) inboxes.undelivered.delete(ownScope);
+    const isFromOlderLibrary = ownScope !== undefined && replay.records.olderKeys.has(ownScope.key);
+    return event ? eventOf(event, isFromOlderLibrary) : options.default;
+  } finally {
+    if (ownScope && !attempt.hasEnded) attempt.wakeAll(inboxes.withdraw(ownScope, replay.records));
+  }
+}
+
+/** Returns the body of the server's next event about a negotiation or a vote. */
+export async function receiveDeal(attempt: Attempt, id: string, timeoutMs?: number): Promise<unknown> {
+  const name = DEAL_PREFIX + id;
+  // The timeout only moves the task's deadline. After an outage, the server may send the event even later.
+  const timelyEvent = timeoutMs === undefined ? null : await receive(attempt, name, { timeoutMs, default: null });
+  return ((timelyEvent ?? (await receive(attempt, name, {}))) as TaskEvent<unknown>).body;
+}
+
+async function runReceive(
+  attempt: Attempt,
+  scope: Scope,
+  record: StepRecord | undefined,
+  options: ReceiveOptions,
+): Promise<void> {
+  const inbox = attempt.inboxes.forName(scope.label);
+  const ms = options.timeoutMs === undefined ? undefined : Math.max(0, Math.round(options.timeoutMs));
+  const newUntil = ms === undefined ? undefined : timerStart(attempt, scope) + ms;
+  const until = record?.status === "waiting" ? record.state?.until : newUntil;
+
+  inbox.receivers.push(scope);
+  if (until !== undefined) inbox.timeouts.set(scope, until);
+
+  if (record?.status === "waiting") {
+    await extendDeadlineForRetry(attempt, record);
+  } else {
+    if (ms !== undefined) await extendDeadline(attempt, ms);
+    await attempt.commitWaiting(scope, until === undefined ? {} : { state: { until } });
+  }
+
+  await awaitEvent(attempt, scope, inbox, until);
+  const first = inbox.timelyEventFor(scope);
+  if (first) await orderOutcome(attempt, scope, Date.parse(first.at), first.number);
+  else await orderTimer(attempt, scope, until ?? 0);
+  attempt.throwIfEnded(scope);
+
+  // Meanwhile, another receiver may have left the queue or returned an event to it.
+  const event = inbox.timelyEventFor(scope);
+  inbox.leave(scope, event);
+  if (event) {
+    attempt.inboxes.undelivered.set(scope, event);
+    await attempt.finish(scope, { status: "completed", event: event.number, result: event });
+  } else if ("default" in options) {
+    await attempt.finish(scope, { status: "completed" });
+  } else {
+    // The failure is marked as final, because another try would only wait for the same time again.
+    const error = timedOut(scope.label);
+    attempt.replay.recordFailure(scope, error, { error: errorToJson(error), state: { exhausted: true } });
+    // The timeout is stored before the handler acts on it. Otherwise a replay could receive the event instead.
+    await attempt.save(scope);
+    throw error;
+  }
+}
+
+/** Resolves once the server has an event for the operation, even a late one, or the timeout has passed. */
+async function awaitEvent(attempt: Attempt, scope: Scope, inbox: Inbox, until: number | undefined): Promise<void> {
+  const { now } = attempt.replay;
+  for (;;) {
+    const remainingMs = (until ?? Infinity) - now();
+    // Check the server once more, because an event that was stored in time wins even if its notification has not
+    // arrived.
+    if (remainingMs <= 0) inbox.isCurrent = false;
+    while (inbox.pendingFetch || (!inbox.isCurrent && !inbox.eventFor(scope))) {
+      inbox.pendingFetch ??= fetchEvents(attempt, scope.label, inbox).finally(() => (inbox.pendingFetch = undefined));
+      await inbox.pendingFetch;
+      attempt.throwIfEnded(scope);
+    }
+
+    if (remainingMs <= 0 || inbox.eventFor(scope)) return;
+
+    let hasTimerFired = false;
+    const onTimer = (): void => {
+      hasTimerFired = true;
+      attempt.wake(scope);
+    };
+    const timer = setTimeout(onTimer, Math.min(Math.max(0, (until ?? Infinity) - now()), TIMER_MS_MAX));
+    const wait = { event: scope.label, ...(until !== undefined && { until }) };
+    await attempt
+      .wait(
+        scope,
+        wait,
+        () => hasTimerFired || now() >= (until ?? Infinity) || !inbox.isCurrent || inbox.eventFor(scope),
+      )
+      .finally(() => clearTimeout(timer));
+  }
+}
+
+async function fetchEvents(attempt: Attempt, name: string, inbox: Inbox): Promise<void> {
+  const query = new URLSearchParams({ name, after: `${inbox.lastFetchedNumber}`, untaken: "true" });
+  let events: StoredEvent[] | undefined;
+  inbox.isCurrent = true;
+
+  try {
+    events = await attempt.api.request<StoredEvent[]>(
+      "GET",
+      `${pathOf("tasks", attempt.task.id)}/events?${query.toString()}`,
+    );
+  } catch (error) {
+    if (!(error instanceof InvalidRequest)) throw error;
+    throw new Fatal(`the event '${name}' cannot be received: ${error.message}`, { cause: error });
+  } finally {
+    inbox.isCurrent &&= events?.length === 0;
+  }
+
+  for (const event of events) {
+    inbox.lastFetchedNumber = event.number;
+    if (!inbox.requeuedNumbers.has(event.number)) inbox.add(event);
+  }
+  attempt.wakeAll(inbox.receivers);
+}
+
+/**
+ * Creates a callback URL. This is a recorded step, because another worker may reach the server at a different address.
+ */
+export function url(attempt: Attempt, name: string): Promise<string> {
+  async function createUrl(): Promise<string | undefined> {
+    const path = `${pathOf("tasks", attempt.task.id)}/callbacks`;
+    try {
+      return (await attempt.interruptIfClaimLost(attempt.api.request<{ url: string }>("POST", path, { name })))?.url;
+    } catch (error) {
+      if (!(error instanceof MusterError && ["invalid_payload", "limit_reached"].includes(error.code))) throw error;
+      throw new Fatal(`cannot create a callback URL for the event '${name}': ${error.message}`, { cause: error });
+    }
+  }
+
+  return libraryStep(attempt, { name: `url of ${name}`, id: "url" }, createUrl, []) as Promise<string>;
+}

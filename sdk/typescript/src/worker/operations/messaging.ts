@@ -1,0 +1,47 @@
+// The steps with which a handler finds other agents, sends them messages and publishes to channels.
+
+import { discover as find, type DiscoveredAgent, type DiscoverOptions } from "../../client/agents/discovery.js";
+import { MusterError, Unauthorized } from "../../client/errors.js";
+import { sendMessage } from "../../client/agents/messaging.js";
+import { agentName, type AgentTarget } from "../../client/tasks/targets.js";
+import type { Attempt } from "../attempt/attempt.js";
+import { checkedJson } from "../replay/encoding.js";
+import { idempotencyKey, requestStep } from "./steps.js";
+
+export function discover(attempt: Attempt, capability: string, filters: DiscoverOptions): Promise<DiscoveredAgent[]> {
+  const step = { name: `discover ${capability}`, about: filters };
+  return requestStep(attempt, step, () => find(attempt.api, capability, filters));
+}
+
+export async function send(attempt: Attempt, agent: AgentTarget, type: string, rawValue: unknown): Promise<string> {
+  const payload = checkedJson("a message's payload", rawValue);
+  const step = { name: `send ${type} to ${agentName(agent)}`, about: payload, isEffect: true };
+  return requestStep(attempt, step, async () =>
+    sendMessage(attempt.api, agent, type, payload, await idempotencyKey(attempt)),
+  );
+}
+
+export async function publish(attempt: Attempt, channel: string, rawValue: unknown): Promise<void> {
+  const data = checkedJson("the data to publish", rawValue) ?? null;
+  const path = `/v1/channels/${encodeURIComponent(channel)}/publish`;
+
+  async function post(): Promise<void> {
+    try {
+      await attempt.api.request("POST", path, { data, idempotencyKey: await idempotencyKey(attempt) });
+    } catch (error) {
+      if (error instanceof Unauthorized && error.code === "unauthorized") {
+        throw new Unauthorized(
+          "Only an agent that is bound to an app can publish to channels. Bind this agent to an app with `muster " +
+            "app bind APP AGENT`.",
+          error.code,
+        );
+      }
+
+      // Only a channel with history accepts an idempotency key, so the request is repeated without one.
+      if (!(error instanceof MusterError && error.code === "not_enabled")) throw error;
+      await attempt.api.request("POST", path, { data });
+    }
+  }
+
+  await requestStep(attempt, { name: `publish to ${channel}`, about: data, isEffect: true }, post);
+}

@@ -1,0 +1,135 @@
+// Implements `task.ask` and `task.approve`, which send a question to the task's client. A replay gets the recorded
+// answer.
+
+import { MusterError } from "../../client/errors.js";
+import { asText, type Fields, type Part } from "../../client/values.js";
+import type { Attempt } from "../attempt/attempt.js";
+import { digest } from "../replay/digests.js";
+import { checkedDepth, checkedJson, decodeResult, encodeResult } from "../replay/encoding.js";
+import { Fatal, Interrupted, ReplayDiverged } from "../errors.js";
+import { isFinished, type StepRecord } from "../replay/records.js";
+import { orderOutcome, orderTimer } from "./race-waits.js";
+import type { Scope } from "../replay/scope.js";
+
+/** The server allows 128 characters in a question id. This limit leaves space for a numeric suffix. */
+const QUESTION_ID_CHARS = 120;
+
+/** Sends a question to the server. */
+export type SendQuestion = (question: Fields) => Promise<void>;
+
+/**
+ * Asks a question and returns the answer's value. A framework integration passes its own `send`, and gets the complete
+ * answer part, including its `reason` or `error`.
+ */
+export function ask(attempt: Attempt, { id, timeoutMs, ...question }: Fields, send?: SendQuestion): Promise<unknown> {
+  const sendAlone: SendQuestion = (singleQuestion) =>
+    attempt.send("renew", { questions: [singleQuestion], expires_ms: timeoutMs });
+  const questionDigest = digest(question);
+  const name = asText(id || questionDigest);
+  const kind = question.kind === "approval" ? "approval" : "question";
+
+  return attempt.operation(
+    { kind, name: `question:${name}`, label: asText(id || kind), digest: questionDigest },
+    async (scope, record) => {
+      if (record && record.digest !== questionDigest) {
+        throw new ReplayDiverged(
+          `the question '${name}' differs from the question that an earlier attempt asked with the same id. A ` +
+            "replay must ask the same question. If the question contains a changing value, such as a model's " +
+            "response, compute that value in a step",
+        );
+      }
+
+      if (!record) checkedDepth("a question", checkedJson("a question", { ...question, timeoutMs }));
+      if (!record && Number.isNaN(Number(timeoutMs ?? 0))) {
+        throw new Fatal("`timeoutMs` must be a number of milliseconds");
+      }
+
+      if (isFinished(record)) await attempt.replayOutput(scope, record);
+      else await runQuestion(attempt, scope, record, name, question, send ?? sendAlone);
+      const answer = decodeResult(attempt.replay.records.get(scope.key) ?? {}) as Part;
+      if (send) return answer;
+      if ("error" in answer) {
+        throw new Fatal(`the question '${name}' was answered with an error: ${asText(answer.error)}`);
+      }
+      return answer.value as unknown;
+    },
+  );
+}
+
+async function runQuestion(
+  attempt: Attempt,
+  scope: Scope,
+  record: StepRecord | undefined,
+  name: string,
+  question: Fields,
+  send: SendQuestion,
+): Promise<void> {
+  const writesCall = question.kind === "approval" && !question.call;
+  const call = `approval_${digest([attempt.task.id, scope.key])}${scope.tries > 1 ? `-${scope.tries}` : ""}`;
+  const parts: Part[] = writesCall
+    ? [{ type: "tool_call", id: call, name: "approval", arguments: asText({ prompt: question.prompt }) }]
+    : [];
+
+  let id = record?.status === "waiting" ? record.question : undefined;
+  if (id) {
+    scope.final = parts;
+  } else {
+    id = unusedId(attempt, name.slice(0, QUESTION_ID_CHARS));
+    await attempt.commitWaiting(scope, { question: id }, parts[0]);
+  }
+
+  const answer = await awaitAnswer(attempt, scope, id, { ...question, ...(writesCall && { call }) }, send);
+  const result: Part = { type: "tool_result", call, ...(answer.value ? { output: "approved" } : { denied: true }) };
+  const status = "error" in answer ? "caught" : "completed";
+  await attempt.finish(scope, { status, ...encodeResult("an answer", answer) }, writesCall ? result : undefined);
+}
+
+function unusedId({ questionIds, lastSuffixes }: Attempt, name: string): string {
+  let number = lastSuffixes.get(name) ?? 1;
+  const idOf = (): string => (number === 1 ? name : `${name}-${number}`);
+  while (questionIds.has(idOf())) number += 1;
+  lastSuffixes.set(name, number);
+  questionIds.add(idOf());
+  return idOf();
+}
+
+/** The library's ids are always valid, so the server rejects an id only if its question has already been answered. */
+const isAlreadyAnswered = (error: unknown): boolean =>
+  error instanceof MusterError && error.details.field === "questions[0].id";
+
+async function awaitAnswer(
+  attempt: Attempt,
+  scope: Scope,
+  id: string,
+  question: Fields,
+  send: SendQuestion,
+): Promise<Part> {
+  const { outcomes, task } = attempt;
+  const expiry = (task as { expired_questions?: Fields }).expired_questions?.[id];
+  if (typeof expiry === "string") {
+    await orderTimer(attempt, scope, Date.parse(expiry));
+    attempt.throwIfEnded(scope);
+    // The question expired before any other branch won. Parking makes the server fail the task for the expired
+    // question.
+    attempt.parkFor(1);
+    throw new Interrupted();
+  }
+
+  outcomes.listen(`question:${id}`, () => attempt.wake(scope));
+  if (!outcomes.answer(id) && !task.questions?.some((open) => open.id === id)) {
+    try {
+      await send({ ...question, id, ends_step: false });
+    } catch (error) {
+      attempt.throwIfEnded(scope);
+      if (!isAlreadyAnswered(error)) throw new Fatal((error as Error).message, { cause: error });
+      // The server finds the answer through the step record. A question from an older library's checkpoint has no
+      // stored record yet.
+      await attempt.save(scope);
+      await outcomes.refresh();
+    }
+  }
+
+  await attempt.wait(scope, { question: id }, () => outcomes.answer(id));
+  await orderOutcome(attempt, scope, outcomes.timeOf(`question:${id}`));
+  return outcomes.answer(id) as Part;
+}

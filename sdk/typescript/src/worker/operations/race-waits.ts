@@ -1,0 +1,123 @@
+// Holds an operation in `task.race` back until no operation in another branch (a competitor) can have come first.
+// `replay/race-order.ts` has the rules, and this file does the waiting.
+
+import { setImmediate as nextTurn } from "node:timers/promises";
+import { type Attempt, warn } from "../attempt/attempt.js";
+import type { RaceParticipant, RacePosition } from "../replay/race-order.js";
+import type { Scope } from "../replay/scope.js";
+
+export const TIMER_MS_MAX = 2 ** 31 - 1;
+
+type HoldReason = "outcome" | "timer" | "step" | "branch";
+
+/** The time from which a new sleep or timeout counts. */
+export function timerStart({ replay }: Attempt, { participant, isRestored }: Scope): number {
+  return participant && !isRestored ? participant.timerStart(replay.now()) : replay.now();
+}
+
+/** Call this before a wait consumes its outcome. `storedAt` is absent if the server did not report a time. */
+export async function orderOutcome(attempt: Attempt, scope: Scope, storedAt?: number, eventNumber = 0): Promise<void> {
+  const { participant } = scope;
+  if (participant) {
+    const end = participant.positionOf(storedAt ?? attempt.replay.now(), eventNumber);
+    await holdForCompetitors(attempt, scope, participant, end);
+  } else if (scope.isRestored) {
+    scope.storedEnd = storedAt;
+  }
+}
+
+/** Call this before a sleep, a timeout or a retry delay ends. */
+export async function orderTimer(attempt: Attempt, scope: Scope, until: number): Promise<void> {
+  const { participant } = scope;
+  if (participant) await holdForCompetitors(attempt, scope, participant, participant.positionOf(until), "timer");
+  else if (scope.isRestored) scope.storedEnd = until;
+}
+
+/** Call this before a step's function runs. */
+export async function orderStep(attempt: Attempt, scope: Scope, participant: RaceParticipant): Promise<void> {
+  await holdForCompetitors(attempt, scope, participant, participant.position(attempt.replay.now()), "step");
+  participant.resume(attempt.replay.now(), false);
+  attempt.changed.notify();
+}
+
+/** Call this before a branch is declared the winner. */
+export function orderBranch(attempt: Attempt, scope: Scope, participant: RaceParticipant): Promise<void> {
+  return holdForCompetitors(attempt, scope, participant, participant.position(attempt.replay.now()), "branch");
+}
+
+export async function holdForCompetitors(
+  attempt: Attempt,
+  scope: Scope,
+  participant: RaceParticipant,
+  end: RacePosition,
+  reason: HoldReason = "outcome",
+): Promise<void> {
+  participant.hold(end, reason === "timer" ? scope.startedMs : undefined);
+  attempt.changed.notify();
+  const knownUntil = Math.min(end.time, attempt.replay.now());
+
+  for (;;) {
+    attempt.throwIfEnded(scope);
+    const ms = delayMs(attempt, participant, reason);
+    if (ms > 0) {
+      await attempt.changed.wait(ms === Infinity ? undefined : Math.min(ms, TIMER_MS_MAX));
+      // A competitor that has just ended an operation must be able to start its next one first.
+      await nextTurn();
+      continue;
+    }
+
+    // A request before every step would cost too much, and only the end of a wait or a branch decides the race.
+    const competitors = reason === "step" ? [] : [...participant.competitors()];
+    const stale = competitors.filter(({ mayHaveEnded, checkedAt }) => mayHaveEnded && checkedAt < knownUntil);
+    if (stale.length === 0) break;
+    await refreshWaits(attempt, stale);
+  }
+
+  participant.isHeld = false;
+}
+
+function delayMs(attempt: Attempt, participant: RaceParticipant, reason: HoldReason): number {
+  const { replay } = attempt;
+  for (const competitor of participant.competitors()) {
+    const scope = replay.raceScopes.get(competitor);
+    // This competitor cannot start its wait until a step outside the race has stopped writing, which may take a long
+    // time.
+    if (reason === "step" && scope && !competitor.end && !replay.mayCommit(scope)) continue;
+    const ms = competitor.delayMs(participant, replay.now(), isReplaying(attempt, competitor));
+    // Wake the competitor, because its timer is late if the machine was suspended.
+    if (ms > 0 && scope && competitor.mayHaveEnded) attempt.wake(scope);
+    if (ms > 0) return ms;
+  }
+
+  return 0;
+}
+
+/** Whether a competitor has yet to reach recorded operations, which may have ended long ago. */
+function isReplaying({ replay }: Attempt, competitor: RaceParticipant): boolean {
+  if (competitor.clock.jumps) return true;
+  const inner = replay.records.inside(competitor.key);
+  return inner.some(({ kind, status, key }) => kind !== "message" && status !== "withdrawn" && !replay.hasReached(key));
+}
+
+/** Asks the server whether these waits have ended, because a notification may be lost or still on its way. */
+async function refreshWaits(attempt: Attempt, competitors: RaceParticipant[]): Promise<void> {
+  const { replay, outcomes } = attempt;
+  const toRefresh: RaceParticipant[] = [];
+  for (const competitor of competitors) {
+    competitor.checkedAt = replay.now();
+    const wait = replay.raceScopes.get(competitor)?.wait;
+    if (!wait) outcomes.signalMessages();
+    else if (wait.event !== undefined) outcomes.signalEvents(wait.event);
+    else if (wait.question || wait.children) toRefresh.push(competitor);
+  }
+
+  if (toRefresh.length === 0) return;
+
+  for (const competitor of toRefresh) competitor.isBeingChecked = true;
+  await outcomes.refresh().catch((error: Error) => {
+    if (!attempt.hasEnded) warn(`task ${attempt.task.id}: cannot read the step records: ${error.message}`);
+    attempt.interrupt("lost");
+  });
+  for (const competitor of toRefresh) competitor.isBeingChecked = false;
+  attempt.changed.notify();
+}

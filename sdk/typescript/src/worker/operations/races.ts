@@ -1,0 +1,76 @@
+// Implements `task.race`, which waits for the first of several branches. Each branch runs as a step, so a replay
+// recognises the winner by its finished record.
+
+import { asText } from "../../client/values.js";
+import type { Attempt } from "../attempt/attempt.js";
+import { errorToJson, Fatal, Interrupted, ReplayDiverged } from "../errors.js";
+import { awaitHandover, mustHandOver } from "./handover.js";
+import { PARTIAL } from "../replay/record-matching.js";
+import { isFinished } from "../replay/records.js";
+import type { Scope } from "../replay/scope.js";
+import { runOnce } from "./steps.js";
+
+type Branches = Record<string, () => unknown>;
+
+function runBranches(attempt: Attempt, race: Scope, branches: Branches): Promise<[string, unknown]> {
+  const { replay } = attempt;
+  const all = Object.entries(branches);
+  const finishedBranches = all.filter(([name]) => isFinished(replay.records.get(`${race.key}/branch:${name}#1`)));
+  const { status, result } = replay.records.get(race.key) ?? {};
+  if (status === "completed" && finishedBranches.length === 0) {
+    throw new ReplayDiverged(
+      `the race '${race.label}' no longer has the branch '${asText(result)}', which finished first in an earlier ` +
+        "attempt. The replay needs that branch, so add it back to task.race()",
+    );
+  }
+
+  const onSettled = (winner: Scope): void =>
+    attempt.signalAborted([...race.open].filter((branch) => branch !== winner).flatMap((loser) => replay.abort(loser)));
+
+  return new Promise((resolve, reject) => {
+    for (const [name, work] of finishedBranches.length > 0 ? finishedBranches.slice(0, 1) : all) {
+      const branchResult = attempt.runIn(race, () =>
+        runOnce(attempt, { kind: "branch", name: `branch:${name}`, label: name }, work, { onSettled }),
+      );
+      const onBranchError = (error: Error): void => {
+        if (!(error instanceof Interrupted) || attempt.hasEnded || race.isAborted) reject(error);
+      };
+      branchResult.then((value) => resolve([name, value]), onBranchError);
+    }
+  });
+}
+
+export function race(attempt: Attempt, branches: Branches, id: string | undefined): Promise<unknown> {
+  const { replay } = attempt;
+  const label = Object.keys(branches).join(", ");
+  if (!label || Object.values(branches).some((work) => typeof work !== "function")) {
+    throw new Fatal(
+      "task.race() needs an object of named functions, as in task.race({ answer: () => task.ask(…), … })",
+    );
+  }
+
+  const operation = { kind: "race", name: `race:${id ?? label}`, label, digest: PARTIAL } as const;
+  return attempt.operation(id ? operation : { ...operation, recognition: "step" }, async (scope, record) => {
+    const isNew = !isFinished(record);
+    if (!record && mustHandOver(attempt, scope)) await awaitHandover(attempt, scope);
+
+    async function withdrawLosers(): Promise<void> {
+      attempt.throwIfEnded(scope);
+      if (!isNew) return;
+      attempt.wakeAll(attempt.inboxes.withdrawInside(scope.key, replay.records));
+      replay.withdrawInside(scope.key);
+      if (replay.records.hasPending) await attempt.save(scope);
+    }
+
+    try {
+      const [name, value] = await runBranches(attempt, scope, branches);
+      await withdrawLosers();
+      if (isNew) await attempt.finish(scope, { status: "completed", result: name });
+      return { name, value };
+    } catch (error) {
+      await withdrawLosers();
+      replay.recordFailure(scope, error, isNew ? { error: errorToJson(error) } : undefined);
+      throw error;
+    }
+  });
+}

@@ -1,0 +1,188 @@
+// Copies a child task's output into its parent's stream exactly once, for a call with `stream: true`.
+//
+// A `step` part makes a stream's earlier output final. At each of the child's `step` parts, the call stores the child's
+// position in its record as `relayed`, so both streams are final up to the same point. A replay reads the child's
+// stream again, and copies only what follows that point.
+
+import { pathOf } from "../../client/http/api.js";
+import { Unavailable } from "../../client/errors.js";
+import type { StreamEvent } from "../../client/tasks/task-handle.js";
+import type { TaskView } from "../../client/values.js";
+import { type Attempt, warn } from "../attempt/attempt.js";
+import { ChildStream } from "../replay/child-stream.js";
+import { append } from "../replay/outbox.js";
+import type { Scope } from "../replay/scope.js";
+
+/**
+ * After this much silence, the call checks whether its child is still running. Later checks use the longer interval.
+ */
+const FIRST_SILENCE_MS = 1_000;
+const SILENCE_MS = 5_000;
+
+export class Relay {
+  readonly #attempt: Attempt;
+  readonly #scope: Scope;
+  readonly #childId: string;
+  readonly #stream: ChildStream;
+  readonly #closing = new AbortController();
+  readonly #silenceTimer: NodeJS.Timeout;
+  #isReading = false;
+  #isChildRunning = true;
+  #lastChunkAt = 0;
+  #lastCheckAt = -Infinity;
+  /** The seq of the child's last `step` part that has been handled. */
+  #stepSeq: number;
+
+  constructor(attempt: Attempt, scope: Scope, child: string) {
+    const { relayed = 0, restart = 0 } = scope.state;
+    this.#attempt = attempt;
+    this.#scope = scope;
+    this.#childId = child;
+    this.#stream = new ChildStream(child, Math.max(relayed, restart));
+    this.#stepSeq = relayed;
+    this.#silenceTimer = setInterval(() => this.#inBackground(this.#onSilence()), FIRST_SILENCE_MS);
+  }
+
+  /**
+   * Copies output until the child has ended. While parallel branches are open, it only waits, like an ordinary call.
+   */
+  async follow(): Promise<void> {
+    const attempt = this.#attempt;
+    const hasEnded = (): unknown => attempt.outcomes.child(this.#childId);
+    const keepsSlot = (): boolean => this.#isChildRunning && this.#maySend && !this.#stream.hasEnded;
+    if (this.#maySend) this.#startReading();
+    while (!hasEnded()) {
+      await attempt.wait(this.#scope, { children: [this.#childId], keepsSlot }, () => hasEnded() || this.#hasWork);
+      if (this.#hasWork) await this.#forward();
+    }
+  }
+
+  /** Writes the rest once the child has ended. The commit of the call's end makes it final. */
+  async drain(): Promise<void> {
+    this.#startReading();
+    await this.#attempt.until(this.#scope, () => this.#stream.hasEnded);
+    if (this.#stream.restartSeq !== undefined) this.#retract(this.#stream.restartSeq);
+    this.#write();
+  }
+
+  close(): void {
+    clearInterval(this.#silenceTimer);
+    this.#closing.abort();
+  }
+
+  get #maySend(): boolean {
+    return this.#attempt.replay.maySend(this.#scope);
+  }
+
+  get #hasWork(): boolean {
+    const { restartSeq, isCurrent, hasParts, stepSeq } = this.#stream;
+    return restartSeq !== undefined || (isCurrent && this.#maySend && (hasParts || stepSeq > this.#stepSeq));
+  }
+
+  async #forward(): Promise<void> {
+    const { restartSeq, stepSeq } = this.#stream;
+    if (restartSeq !== undefined) return this.#retract(restartSeq);
+    if (stepSeq <= this.#stepSeq) return this.#write();
+
+    this.#stepSeq = stepSeq;
+    this.#write(stepSeq);
+    if (this.#scope.unfinished.length === 0) return;
+
+    this.#scope.state.relayed = stepSeq;
+    this.#scope.state.relayed_text = this.#stream.takenText;
+    await this.#attempt.commitWaiting(this.#scope, {});
+  }
+
+  #write(lastSeq?: number): void {
+    const attempt = this.#attempt;
+    const scope = this.#scope;
+    attempt.throwIfEnded(scope);
+    // The parent's stream already has these parts, but the call's record needs them for a retry.
+    for (const part of this.#stream.take(scope.state.relayed ?? 0)) append(scope.final, part);
+    for (const part of this.#stream.take(lastSeq)) attempt.replay.write(scope, part);
+    attempt.sendOutbox();
+  }
+
+  /**
+   * Retracts copied output by parking the task, because only a new attempt can retract output. It does not wait for
+   * other branches, because their commits would make that output final.
+   */
+  #retract(restartSeq: number): void {
+    const attempt = this.#attempt;
+    const scope = this.#scope;
+    attempt.throwIfEnded(scope);
+    scope.state.restart = restartSeq;
+    attempt.replay.record(scope, { status: "waiting" });
+    attempt.parkFor(1);
+    attempt.throwIfEnded();
+  }
+
+  #startReading(): void {
+    if (this.#isReading) return;
+    this.#isReading = true;
+    this.#inBackground(this.#read());
+  }
+
+  async #read(): Promise<void> {
+    const { api, outcomes, changed } = this.#attempt;
+    const path = `${pathOf("tasks", this.#childId)}/stream?parts=true`;
+    for await (const data of api.events<StreamEvent>(path, "0", this.#closing.signal)) {
+      if (data.event === "stream.joined" && data.truncated) {
+        this.#stream.finishFrom(await api.turn(this.#childId), this.#scope.state);
+      } else {
+        this.#stream.add(data);
+      }
+
+      if (data.event === "stream.chunk") {
+        this.#lastChunkAt = performance.now();
+        this.#silenceTimer.refresh();
+        this.#setChildRunning(true);
+      }
+
+      this.#attempt.wake(this.#scope);
+      if (this.#stream.hasEnded) break;
+    }
+
+    // The server notifies only the agent that created the child, so the outcome may have to be fetched.
+    if (!outcomes.child(this.#childId)) outcomes.refreshSoon();
+    changed.notify();
+  }
+
+  async #onSilence(): Promise<void> {
+    const attempt = this.#attempt;
+    if (!this.#maySend || this.#stream.hasEnded) return;
+
+    // The branches beside this one may have ended meanwhile.
+    this.#startReading();
+    attempt.wake(this.#scope);
+
+    const now = performance.now();
+    if (this.#lastCheckAt > this.#lastChunkAt && now < this.#lastCheckAt + SILENCE_MS) return;
+    this.#lastCheckAt = now;
+    const { status, waiting_for = [] } = await attempt.api.request<TaskView>("GET", pathOf("tasks", this.#childId));
+    if (this.#lastChunkAt > now || this.#closing.signal.aborted) return;
+    this.#setChildRunning((status !== "pending" && waiting_for.length === 0) || !this.#stream.isCurrent);
+
+    // Another branch may be unable to commit before this call does, and would then occupy the slot that the child
+    // needs.
+    const isStuck = attempt.children.areBlocked && this.#scope.unfinished.length > 0 && !attempt.replay.isWaiting;
+    if (isStuck && !attempt.hasEnded) attempt.parkFor(SILENCE_MS);
+  }
+
+  #setChildRunning(isRunning: boolean): void {
+    if (this.#isChildRunning === isRunning) return;
+    this.#isChildRunning = isRunning;
+    this.#attempt.changed.notify();
+  }
+
+  /** The handler must not catch these errors, because it would then continue after a gap in the output. */
+  #inBackground(work: Promise<void>): void {
+    const attempt = this.#attempt;
+    work.catch((error: Error) => {
+      if (this.#closing.signal.aborted || attempt.hasEnded) return;
+      if (!(error instanceof Unavailable)) return attempt.failWith(error);
+      warn(`task ${attempt.task.id}: cannot read the stream of a child task: ${error.message}`);
+      attempt.parkFor(SILENCE_MS);
+    });
+  }
+}

@@ -1,0 +1,105 @@
+// Creates the background children of `task.start`. When the parent is retried, it also continues them, although the
+// step that started them does not run again.
+//
+// Each child has two records. The step's record holds the request, and a retry keeps or drops it like any other step. A
+// waiting call record at the top level of the handler names the child. A retry reopens that call, and the server uses
+// it to find the child to continue.
+
+import { pathOf } from "../../client/http/api.js";
+import type { Attempt } from "../attempt/attempt.js";
+import { budgetWaitMs, type CreationResult, refusalError } from "../attempt/children.js";
+import { decodeResult } from "../replay/encoding.js";
+import { Fatal } from "../errors.js";
+import { pauseForBudget } from "./usage.js";
+import { isFinished, type Records, STARTED_CHILD_PREFIX, type StepRecord, keyPrefixOf } from "../replay/records.js";
+import type { Scope } from "../replay/scope.js";
+
+/** The suffix of the id of a step that has started a child. */
+export const ID_SUFFIX = ":$start";
+
+export interface ChildRequest {
+  key: string;
+  capability?: string;
+  provider_agent_id?: string;
+}
+
+/** The result of a step that has started a child. */
+export interface StartedChild {
+  child: string;
+  request: ChildRequest;
+}
+
+const callKey = ({ key }: ChildRequest): string => `${STARTED_CHILD_PREFIX}${key}#1`;
+
+/** Returns the id of the child that this task has already created for a request. */
+export function recordedChild({ replay }: Attempt, request: ChildRequest): string | undefined {
+  const record = replay.records.get(callKey(request));
+  return record?.status === "waiting" ? record.child : undefined;
+}
+
+async function createChild(attempt: Attempt, request: ChildRequest, record: number | undefined): Promise<string> {
+  const path = `${pathOf("tasks", attempt.task.id)}/children`;
+  for (;;) {
+    const [result] = await attempt.api.request<CreationResult[]>("POST", path, {
+      children: [{ task: request, record }],
+    });
+    if (result?.child) return result.child.id;
+    const ms = budgetWaitMs(attempt, result?.refusal);
+    attempt.throwIfEnded();
+    if (ms === 0) throw refusalError(result?.refusal);
+    await pauseForBudget(attempt, ms);
+  }
+}
+
+/** Creates or continues the child, unless this task has it. The request's key makes this safe to repeat. */
+export async function ensureChild(attempt: Attempt, request: ChildRequest): Promise<string> {
+  const recorded = recordedChild(attempt, request);
+  if (recorded) return recorded;
+  const { replay } = attempt;
+  const key = callKey(request);
+  const child = await createChild(attempt, request, replay.records.get(key)?.number);
+  const name = `started ${request.capability ?? request.provider_agent_id}`;
+  // A retry with `from` drops the records that began after the given step, so this call is dated before all steps.
+  replay.put(replay.root, key, { kind: "call", name, status: "waiting", child, tries: 1, began: 0 });
+  return child;
+}
+
+/**
+ * Returns the requests whose children must be continued because their step does not run again. For the winner of a
+ * race, this includes the other branches.
+ */
+export function requestsToContinue(attempt: Attempt, scope: Scope): ChildRequest[] {
+  const { records } = attempt.replay;
+  const outer = records.get(scope.parent && scope.operation.kind === "branch" ? scope.parent.key : scope.key);
+  if (!outer || attempt.isCheck) return [];
+  return requestsIn(records, outer).filter((request) => !recordedChild(attempt, request));
+}
+
+/**
+ * Continues the children. An error fails the task, because the handler would mistake it for the error of a step that
+ * succeeded.
+ */
+export async function continueChildren(attempt: Attempt, requests: ChildRequest[]): Promise<void> {
+  for (const request of requests) {
+    try {
+      await ensureChild(attempt, request);
+    } catch (error) {
+      attempt.throwIfEnded();
+      const call = attempt.replay.records.get(callKey(request));
+      const step = call ? ` of step ${call.number}` : "";
+      attempt.failWith(new Fatal(`Muster could not retry the child task${step}: ${(error as Error).message}`));
+    }
+    attempt.throwIfEnded();
+  }
+}
+
+function requestsIn(records: Records, outer: StepRecord): ChildRequest[] {
+  if (outer.status === "completed" && keyPrefixOf(outer.key).endsWith(ID_SUFFIX)) {
+    return [(decodeResult(outer) as StartedChild).request];
+  }
+  return records.inside(outer.key).flatMap((inner) => {
+    // Children that only an earlier try of the step started are not part of the step's result.
+    const isOfEarlierTry = inner.kind === "step" && (inner.status === "pending" || inner.status === "failed");
+    return inner.left_behind || (isOfEarlierTry && isFinished(outer)) ? [] : requestsIn(records, inner);
+  });
+}

@@ -1,0 +1,330 @@
+// Implements `task.step`. A step runs a function, retries it if its options allow that, and records the outcome. A
+// replay gets the recorded result or error instead of running the function again.
+
+import { validateSchema, type Schema } from "../../client/typed/schema.js";
+import { randomUUID } from "node:crypto";
+import * as clientErrors from "../../client/errors.js";
+import type { Fields } from "../../client/values.js";
+import type { Attempt } from "../attempt/attempt.js";
+import { digest, digestOfArguments } from "../replay/digests.js";
+import { checkedJson, decodeResult, type EncodedResult, encodeResult } from "../replay/encoding.js";
+import {
+  ChildFailed,
+  errorToJson,
+  Fatal,
+  isFatal,
+  NoDeal,
+  printable,
+  Retry,
+  RetryLater,
+  throwFatalIfPermanent,
+  TimedOut,
+} from "../errors.js";
+import { awaitHandover, mustHandOver } from "./handover.js";
+import { checkBudget } from "./usage.js";
+import { isFinished, type StepRecord } from "../replay/records.js";
+import { orderBranch, orderStep, orderTimer } from "./race-waits.js";
+import type { Operation, Scope } from "../replay/scope.js";
+import { continueChildren, requestsToContinue } from "./started-children.js";
+import { extendDeadline, extendDeadlineForRetry, waitUntil } from "./waits.js";
+
+const BACKOFF_MS = 1_000;
+const BACKOFF_MS_MAX = 600_000;
+
+/** The name and options of a step. */
+export interface StepOptions {
+  name: string;
+  /**
+   * Distinguishes steps that have the same name. For example, if you run one "send" step per order in parallel, pass
+   * the order number as `id`. A replay then finds the right result for each step, even if the steps start in a
+   * different sequence. The library can also tell steps apart by simple arguments, such as strings and numbers. For
+   * example, `task.step("send", send, orderNumber)` needs no `id`.
+   */
+  id?: string | number;
+  /** The previous name of a renamed step. A replay reuses a result that was recorded under that name. */
+  formerly?: string;
+  /**
+   * The number of times to retry the step before its error is passed to the handler. If the handler does not catch that
+   * error, the task fails. The task then becomes a dead letter, which you can inspect and retry.
+   */
+  retries?: number;
+  /**
+   * The delay before the first retry. The delay doubles with each retry, up to ten minutes. The default is one second.
+   */
+  backoffMs?: number;
+  /**
+   * The time limit for each try of the step. A try that takes longer fails with `TimedOut`, and `task.stepSignal()` is
+   * aborted.
+   */
+  timeoutMs?: number;
+}
+
+/**
+ * The prototypes for restoring recorded errors, by class name. An application's class is known only after a step in
+ * this process has thrown it.
+ */
+const errorPrototypes = new Map<unknown, object>(
+  [TypeError, RangeError, SyntaxError, Fatal, NoDeal, Retry, TimedOut, ChildFailed, ...Object.values(clientErrors)].map(
+    ({ name, prototype }) => [name, prototype],
+  ),
+);
+
+export function operationOf(
+  { name, id, formerly, retries = 0, backoffMs = 0, timeoutMs = 1 }: StepOptions,
+  args: unknown[],
+): Operation {
+  if (!(Number.isInteger(retries) && retries >= 0 && backoffMs >= 0 && timeoutMs > 0)) {
+    throw new Fatal(
+      `step "${name}": \`retries\` and \`backoffMs\` must be 0 or more, and \`timeoutMs\` must be positive`,
+    );
+  }
+
+  const suffix = id === undefined ? "" : `@${id}`;
+  const names = {
+    name: `step:${name}${suffix}`,
+    formerName: formerly && `step:${formerly}${suffix}`,
+    label: `${name}`,
+  };
+
+  return { kind: "step", ...names, digest: digestOfArguments(args), ...(id === undefined && { recognition: "step" }) };
+}
+
+export async function step(
+  attempt: Attempt,
+  options: StepOptions & { schema?: Schema },
+  work: (...args: unknown[]) => unknown,
+  args: unknown[],
+): Promise<unknown> {
+  const { name, schema } = options;
+  const run = (): unknown => (attempt.wrapStep ? attempt.wrapStep(name, () => work(...args)) : work(...args));
+  const settings = { ...options, runsUserCode: true };
+  if (!schema) return runOnce(attempt, operationOf(options, args), run, settings);
+
+  // The result is also checked before it is recorded, so that an invalid result fails this step and a retry runs it
+  // again.
+  async function checked(): Promise<unknown> {
+    const value = await run();
+    await parse(name, schema as Schema, decodeResult(encodeResult(`the result of step "${name}"`, value)));
+    return value;
+  }
+
+  return parse(name, schema, await runOnce(attempt, operationOf(options, args), checked, settings));
+}
+
+/**
+ * Runs one of the library's own steps. Middleware does not see it, and a worker that is shutting down still runs it.
+ */
+export async function libraryStep(
+  attempt: Attempt,
+  options: StepOptions,
+  work: () => unknown,
+  args: unknown[],
+): Promise<unknown> {
+  return runOnce(attempt, operationOf(options, args), work, options);
+}
+
+/** Runs a library step that only delivers finished work, and therefore starts even if a budget is spent. */
+export function deliveryStep(attempt: Attempt, name: string, work: () => unknown, args: unknown[]): Promise<unknown> {
+  return runOnce(attempt, operationOf({ name }, args), work, { isExemptFromBudget: true });
+}
+
+/** A step of the library that makes a request for the handler. */
+interface RequestStep extends Pick<StepOptions, "name" | "id">, Pick<Operation, "isEffect"> {
+  /** A JSON value that distinguishes the step from other steps of the same name. */
+  about?: unknown;
+}
+
+export function requestOperation(step: RequestStep): Operation {
+  const about = digest(checkedJson(`the arguments of '${step.name}'`, step.about));
+  return { ...operationOf(step, [about]), isInterchangeable: true, isEffect: step.isEffect };
+}
+
+/**
+ * Runs a request as a step. It causes no usage, so budgets do not stop it. A permanent error from the server is thrown
+ * as `Fatal`.
+ */
+export async function requestStep<T>(attempt: Attempt, step: RequestStep, work: () => Promise<T>): Promise<T> {
+  return (await runOnce(attempt, requestOperation(step), () => work().catch(throwFatalIfPermanent), {
+    isExemptFromBudget: true,
+  })) as T;
+}
+
+async function parse(name: string, schema: Schema, value: unknown): Promise<unknown> {
+  const checked = await validateSchema(schema, value);
+  if (!checked.issue) return checked.value;
+  throw new Fatal(`the result of step "${name}" does not match its schema: ${checked.issue.reason}`);
+}
+
+interface RunOptions extends Partial<StepOptions> {
+  /** Called when the step has its outcome, before the outcome is recorded. */
+  onSettled?: (scope: Scope) => void;
+  isExemptFromBudget?: boolean;
+  /** Whether the step runs the application's code, which may take any amount of time. */
+  runsUserCode?: boolean;
+}
+
+export function runOnce(
+  attempt: Attempt,
+  operation: Operation,
+  work: () => unknown,
+  options: RunOptions,
+): Promise<unknown> {
+  return attempt.operation(operation, async (scope, record) => {
+    if (isFinished(record)) return replayOutcome(attempt, scope, record);
+
+    const { participant } = scope;
+    if (record?.status === "waiting") {
+      await extendDeadlineForRetry(attempt, record);
+      await backOff(attempt, scope, record.state?.until ?? 0, false);
+    }
+
+    for (;;) {
+      if (attempt.checksBudget && operation.kind === "step" && !options.isExemptFromBudget) {
+        await checkBudget(attempt, scope);
+      }
+      if (options.runsUserCode && mustHandOver(attempt, scope)) await awaitHandover(attempt, scope);
+      if (participant?.kind === "step") await orderStep(attempt, scope, participant);
+
+      // If the event loop was blocked, the timeout's timer is late, and another worker may already have the task.
+      if (performance.now() > attempt.timesOutAt) await attempt.until(scope, () => false);
+      attempt.throwIfEnded(scope);
+
+      scope.isExecuting = true;
+      let encoded: EncodedResult;
+      try {
+        const result = await tryOnce(attempt, scope, work, options.timeoutMs);
+        encoded = encodeResult(`the result of step "${scope.label}"`, result);
+        attempt.replay.checkOutput(scope);
+      } catch (error) {
+        attempt.throwIfEnded(scope);
+        await retryOrThrow(attempt, scope, error, options);
+        continue;
+      }
+
+      if (participant?.kind === "branch") await orderBranch(attempt, scope, participant);
+      attempt.throwIfEnded(scope);
+      options.onSettled?.(scope);
+      attempt.reportUnreachedRecords(scope);
+      await attempt.finish(scope, { status: "completed", ...encoded });
+      return decodeResult(encoded);
+    }
+  });
+}
+
+// Returns the recorded result of a finished step, or throws its recorded error.
+export async function replayOutcome(attempt: Attempt, scope: Scope, record: StepRecord): Promise<unknown> {
+  const requests = requestsToContinue(attempt, scope);
+  if (requests.length > 0) await continueChildren(attempt, requests);
+  await attempt.replayOutput(scope, record);
+  if (record.status === "completed") return decodeResult(record);
+  const error = restoreError(JSON.parse(record.state?.thrown ?? "{}") as Fields);
+  attempt.replay.recordFailure(scope, error);
+  throw error;
+}
+
+function tryOnce(attempt: Attempt, scope: Scope, work: () => unknown, timeoutMs: number | undefined): unknown {
+  if (timeoutMs === undefined) return attempt.runIn(scope, work);
+  let timer: NodeJS.Timeout;
+  return new Promise((resolve, reject) => {
+    timer = setTimeout(() => {
+      const error = new TimedOut(`step '${scope.label}' took longer than ${timeoutMs} ms`);
+      reject(error);
+      attempt.signalAborted([...attempt.replay.abandonTry(scope), scope], error);
+    }, timeoutMs);
+    // `resolve(promise)` would lock in the outcome, and the timer could no longer reject.
+    Promise.resolve(attempt.runIn(scope, work)).then(resolve, reject);
+  }).finally(() => clearTimeout(timer));
+}
+
+/** Returns the delay before the next try, or `undefined` if the step is not tried again. */
+function retryDelay(
+  error: unknown,
+  failures: number,
+  { retries = 0, backoffMs = BACKOFF_MS }: Partial<StepOptions>,
+): number | undefined {
+  if (error instanceof RetryLater) return error.afterMs;
+  if (isFatal(error) || failures >= retries) return undefined;
+  if (error instanceof Retry) return error.afterMs;
+  return Math.min(backoffMs * 2 ** failures, Math.max(backoffMs, BACKOFF_MS_MAX));
+}
+
+export async function retryOrThrow(attempt: Attempt, scope: Scope, error: unknown, options: RunOptions): Promise<void> {
+  const { replay } = attempt;
+  const { failures = 0 } = scope.state;
+  const delayMs = retryDelay(error, failures, options);
+  if (delayMs === undefined) {
+    if (scope.participant?.kind === "branch") await orderBranch(attempt, scope, scope.participant);
+    attempt.throwIfEnded(scope);
+    options.onSettled?.(scope);
+    const exhausted = options.retries !== undefined && !isFatal(error);
+    const state = { thrown: JSON.stringify(serializeError(error)), ...(exhausted && { exhausted }) };
+    replay.recordFailure(scope, error, { error: errorToJson(error), state });
+    throw error;
+  }
+
+  attempt.signalAborted([...replay.abandonTry(scope), scope]);
+  scope.isExecuting = false;
+  const needsNewAttempt = replay.restart(scope, error);
+
+  const until = replay.now() + Math.round(delayMs);
+  if (!(error instanceof RetryLater)) scope.state.failures = failures + 1;
+  const state = { until, ...(scope.participant && { at: scope.participant.position(until).time }) };
+  replay.record(scope, { status: "waiting", error: errorToJson(error), state });
+  await attempt.save(scope);
+
+  await extendDeadline(attempt, delayMs);
+  await backOff(attempt, scope, until, needsNewAttempt);
+}
+
+async function backOff(attempt: Attempt, scope: Scope, until: number, needsNewAttempt: boolean): Promise<void> {
+  const at = attempt.replay.records.get(scope.key)?.state?.at ?? until;
+  if (scope.participant) scope.participant.backoff = { at, until, since: scope.startedMs };
+  await waitUntil(attempt, scope, { until, isBackoff: true, needsNewAttempt });
+  if (scope.participant) {
+    await orderTimer(attempt, scope, at);
+    scope.participant.resume(attempt.replay.now(), true);
+    attempt.changed.notify();
+  }
+
+  scope.tries += 1;
+  scope.isRecorded = false;
+}
+
+/**
+ * Returns the step's random idempotency key. The key is stored before it is used, so it does not depend on how a replay
+ * matches the step.
+ */
+export async function idempotencyKey(attempt: Attempt): Promise<string> {
+  const scope = currentStep(attempt, "idempotencyKey");
+  if (!scope.state.idempotency_key) {
+    scope.state.idempotency_key = randomUUID();
+    attempt.replay.record(scope, { status: "running" });
+  }
+  await attempt.flush();
+  attempt.throwIfEnded(scope);
+  return scope.state.idempotency_key;
+}
+
+export function currentStep(attempt: Attempt, method: string): Scope {
+  const scope = attempt.scope();
+  if (!scope.parent) throw new Fatal(`task.${method}() can only be called inside a step`);
+  return scope;
+}
+
+function serializeError(thrown: unknown): Fields {
+  const error = thrown instanceof Error ? thrown : new Error(String(thrown));
+  errorPrototypes.set(error.constructor.name, Object.getPrototypeOf(error) as object);
+  const primitiveFields = Object.entries(error).filter(([, value]) =>
+    ["string", "number", "boolean"].includes(typeof value),
+  );
+  const name = printable(error.name);
+  const message = printable(error.message);
+  return { ...Object.fromEntries(primitiveFields), class: error.constructor.name, name, message };
+}
+
+function restoreError({ class: name, ...fields }: Fields): Error {
+  return Object.setPrototypeOf(
+    Object.assign(new Error(), fields),
+    errorPrototypes.get(name) ?? Error.prototype,
+  ) as Error;
+}

@@ -1,0 +1,40 @@
+// Implements `task.keep` and `task.state`, with which a turn of a conversation saves values for later turns.
+
+import { pathOf } from "../../client/http/api.js";
+import type { Attempt } from "../attempt/attempt.js";
+import { checkedDepth, checkedJson, checkedName, checkedString } from "../replay/encoding.js";
+import { Fatal, Interrupted } from "../errors.js";
+
+const statePath = ({ task }: Attempt): string => `${pathOf("tasks", task.id)}/state`;
+
+export async function readState<State>(attempt: Attempt, name: string): Promise<State> {
+  if (!attempt.task.conversation_id) return {} as State;
+  const path = `${statePath(attempt)}?name=${encodeURIComponent(name)}`;
+  const response = await attempt.interruptIfClaimLost(attempt.api.request<{ state: State | null }>("GET", path));
+  if (!response) throw new Interrupted();
+  return response.state ?? ({} as State);
+}
+
+export function keepState(attempt: Attempt, state: unknown, name: string): void {
+  if (attempt.scope() !== attempt.replay.root) {
+    throw new Fatal(
+      "keep() was called inside task.step() or task.race(), where a replay could skip it: call keep() outside " +
+        "steps and races",
+    );
+  }
+
+  attempt.states.set(
+    checkedName(checkedString("a state's name", name ?? "")),
+    checkedDepth("a state", checkedJson("a state", state)),
+  );
+}
+
+/** Sends the saved values. Call it before completing the task, because the values take effect with the completion. */
+export async function sendStates(attempt: Attempt): Promise<void> {
+  if (!attempt.task.conversation_id) return;
+
+  for (const [name, state] of attempt.states) {
+    const body = { attempt: attempt.claim.attempt, name, state: state ?? null };
+    await attempt.interruptIfClaimLost(attempt.api.request("PUT", statePath(attempt), body));
+  }
+}

@@ -1,0 +1,145 @@
+// Implements `task.use` and `task.acquire`. It reports a task's usage, such as tokens, and waits while a rate limit or
+// a budget has no capacity. A long wait parks the task (releases it from the worker) unless a replay would repeat paid
+// work.
+
+import { randomUUID } from "node:crypto";
+import { setTimeout as sleep } from "node:timers/promises";
+import { MusterError } from "../../client/errors.js";
+import type { Amount } from "../../client/tasks/options.js";
+import type { Fields } from "../../client/values.js";
+import type { Attempt } from "../attempt/attempt.js";
+import { digest } from "../replay/digests.js";
+import { Interrupted } from "../errors.js";
+import type { UsageReports, Scope } from "../replay/scope.js";
+import { waitUntil } from "./waits.js";
+
+/** A task stays on its worker for a wait up to this long. A task that cannot be parked polls at this interval. */
+const SHORT_WAIT_MS = 2_000;
+/** How often a step polls while other branches prevent its task from being parked. */
+const POLL_MS = 5_000;
+
+/**
+ * An amount for each kind of usage, as in `{ tokens: 1840 }`. Entries whose amount is `undefined` or `null` are
+ * ignored.
+ */
+export type UsedAmounts = Readonly<Record<string, Amount | null | undefined>>;
+
+export async function use(attempt: Attempt, amounts: UsedAmounts): Promise<void> {
+  const report = buildReport(attempt, scopeOf(attempt), amounts, false);
+  if (report) attempt.isBudgetSpent = (await attempt.reportUsage(report)).is_spent;
+}
+
+export async function acquire(attempt: Attempt, amounts: UsedAmounts): Promise<void> {
+  const scope = attempt.scope();
+  const parkableScope = scopeIfParkable(scope);
+  const report = buildReport(attempt, scope, amounts, true);
+  if (report) await waitForCapacity(attempt, parkableScope, report);
+}
+
+/** Waits until the budgets allow new work. Call it before a step if `attempt.checksBudget` is true. */
+export function checkBudget(attempt: Attempt, scope: Scope): Promise<void> {
+  return waitForCapacity(attempt, scopeIfParkable(scope), { id: randomUUID() });
+}
+
+/** Returns the caller's scope, or `undefined` if its try has ended. The usage of such a try must still be reported. */
+function scopeOf(attempt: Attempt): Scope | undefined {
+  try {
+    return attempt.scope();
+  } catch {
+    return undefined;
+  }
+}
+
+function reportsOf(scope: Scope): UsageReports {
+  const { generation } = scope;
+  if (scope.reports?.generation !== generation) scope.reports = { generation, hasAcquired: false, counts: new Map() };
+  return scope.reports;
+}
+
+/**
+ * Whether a replay would repeat reported usage. That applies to all usage in a step, and to the handler's usage since
+ * its last operation.
+ */
+function wouldRepeatUsage(scope: Scope): boolean {
+  const { lastOrder } = reportsOf(scope);
+  return lastOrder !== undefined && (scope.parent !== undefined || lastOrder === scope.lastOrder);
+}
+
+const scopeIfParkable = (scope: Scope): Scope | undefined => (scope.path.some(wouldRepeatUsage) ? undefined : scope);
+
+/** Whether an earlier attempt, or the task that this one retries, is known to have passed this point. */
+function isPassedThrough({ replay, lastInheritedOrder }: Attempt, scope: Scope): boolean {
+  if (scope.lastOrder > 0) return scope.lastOrder <= lastInheritedOrder || (scope.isReplaying && !scope.parent);
+  return replay.records.inside(scope.key).some(({ attempt }) => attempt !== replay.attempt);
+}
+
+/**
+ * Builds a usage report. Returns `undefined` if a replay or a retry is only passing through code that was already
+ * reported.
+ */
+function buildReport(
+  attempt: Attempt,
+  scope: Scope | undefined,
+  usedAmounts: UsedAmounts,
+  isAcquiring: boolean,
+): Fields | undefined {
+  const definedAmounts = Object.entries(usedAmounts).filter(([, amount]) => amount !== undefined && amount !== null);
+  const amounts = Object.fromEntries(definedAmounts.map(([meter, amount]) => [meter, String(amount)]));
+  if (!scope) return { id: randomUUID(), amounts };
+
+  const { key, lastOrder, parent } = scope;
+  const reports = reportsOf(scope);
+  reports.hasAcquired ||= isAcquiring;
+
+  // After an operation, a report may be about that one's result, which a replay gets without paying again.
+  const isNewUsage = parent !== undefined && (reports.hasAcquired || lastOrder === 0);
+  if (!isNewUsage && isPassedThrough(attempt, scope)) return undefined;
+  if (reports.lastOrder !== lastOrder) Object.assign(reports, { lastOrder, counts: new Map() });
+
+  const tries = parent ? [scope.state.failures ?? 0, attempt.task.tries ?? 0] : [];
+  const reportHash = digest([key, lastOrder, tries, amounts]);
+  const occurrence = (reports.counts.get(reportHash) ?? 0) + 1;
+  reports.counts.set(reportHash, occurrence);
+  const ticket = `${reportHash}-${occurrence}`;
+  return { id: lastOrder > 0 && !isNewUsage ? ticket : randomUUID(), ticket, amounts, step: parent && scope.label };
+}
+
+async function waitForCapacity(attempt: Attempt, parkableScope: Scope | undefined, report: Fields): Promise<void> {
+  let waitMs = await tryAcquire(attempt, report);
+  while (waitMs > 0) {
+    await pause(attempt, parkableScope, waitMs);
+    waitMs = await tryAcquire(attempt, report);
+  }
+}
+
+/** Waits before the caller repeats a request that a budget has refused. */
+export function pauseForBudget(attempt: Attempt, ms: number): Promise<void> {
+  return pause(attempt, scopeIfParkable(attempt.scope()), ms);
+}
+
+async function pause(attempt: Attempt, parkableScope: Scope | undefined, ms: number): Promise<void> {
+  if (!parkableScope || parkableScope.open.size > 0 || parkableScope.wait || ms <= SHORT_WAIT_MS) {
+    await sleep(Math.min(ms, SHORT_WAIT_MS));
+  } else if (parkableScope.parent) {
+    await waitUntil(attempt, parkableScope, { until: attempt.replay.now() + ms, isBackoff: true }, POLL_MS);
+  } else {
+    attempt.parkFor(ms);
+  }
+  attempt.throwIfEnded(parkableScope);
+}
+
+/** Tries to acquire the amounts in the report. Returns how long to wait before the next try, or 0 on success. */
+async function tryAcquire(attempt: Attempt, report: Fields): Promise<number> {
+  try {
+    const response = await attempt.interruptIfClaimLost(attempt.reportUsage({ ...report, acquire: true }));
+    if (response) {
+      attempt.isBudgetSpent = response.is_spent;
+      return response.wait_ms;
+    }
+  } catch (error) {
+    if (!(error instanceof MusterError) || error.code !== "budget_spent") throw error;
+    attempt.failWith(error);
+  }
+
+  throw new Interrupted();
+}

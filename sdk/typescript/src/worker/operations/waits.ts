@@ -1,0 +1,203 @@
+// Implements `task.sleep`, and `task.messages`, which yields the steering messages that users send to a running task.
+
+import { pathOf } from "../../client/http/api.js";
+import { MusterError } from "../../client/errors.js";
+import { asText } from "../../client/values.js";
+import type { Attempt } from "../attempt/attempt.js";
+import { RaceParticipant } from "../replay/race-order.js";
+import { Fatal } from "../errors.js";
+import type { StepRecord } from "../replay/records.js";
+import { holdForCompetitors, orderTimer, TIMER_MS_MAX, timerStart } from "./race-waits.js";
+import type { Scope, Wait } from "../replay/scope.js";
+
+const DAY_MS = 86_400_000;
+/** A shorter sleep stays on its worker, and extends the deadline only if it would actually pass it. */
+const SHORT_SLEEP_MS = 2_000;
+
+/**
+ * Extends the task's default deadline if a wait would come close to it. Returns false if the client has set a deadline
+ * that is too early.
+ */
+export async function extendDeadline(attempt: Attempt, ms: number): Promise<boolean> {
+  const remainingMs = Date.parse(attempt.task.deadline_at ?? "") - attempt.replay.now();
+  const marginMs = ms > SHORT_SLEEP_MS ? DAY_MS : 0;
+  const needsExtension = ms + marginMs > remainingMs;
+  if (!needsExtension) return true;
+
+  try {
+    await attempt.send("renew", { needs_ms: Math.round(ms) });
+    return true;
+  } catch (error) {
+    if (error instanceof MusterError && error.details.field === "needs_ms") return false;
+    throw error;
+  }
+}
+
+/** Extends the deadline for a wait that a retry has inherited. The retry is a new task with its own deadline. */
+export async function extendDeadlineForRetry(attempt: Attempt, record: StepRecord): Promise<void> {
+  const remainingMs = (record.state?.until ?? 0) - attempt.replay.now();
+  if (!record.attempt && remainingMs > 0) await extendDeadline(attempt, remainingMs);
+}
+
+/** Waits until `wait.until`, but at most for `msMax`. The task may be parked meanwhile. */
+export async function waitUntil(
+  attempt: Attempt,
+  scope: Scope,
+  wait: Wait & { until: number },
+  msMax = Infinity,
+): Promise<void> {
+  if (wait.needsNewAttempt) return attempt.wait(scope, wait, () => false);
+  const { now } = attempt.replay;
+  const until = Math.min(wait.until, now() + msMax);
+
+  while (now() < until) {
+    let hasTimerFired = false;
+    const onTimer = (): void => {
+      hasTimerFired = true;
+      attempt.wake(scope);
+    };
+    const timer = setTimeout(onTimer, Math.min(until - now(), TIMER_MS_MAX));
+    await attempt.wait(scope, wait, () => hasTimerFired || now() >= until).finally(() => clearTimeout(timer));
+  }
+}
+
+export function sleep(attempt: Attempt, durationMs: number): Promise<void> {
+  if (!Number.isFinite(durationMs)) {
+    throw new Fatal("the duration of task.sleep() must be a finite number of milliseconds");
+  }
+  const ms = Math.max(0, Math.round(durationMs));
+
+  // A sleep's key leaves out its duration, which is often computed from the clock.
+  return attempt.operation(
+    { kind: "sleep", name: "sleep", digest: String(ms), recognition: "sleep" },
+    async (scope, record) => {
+      if (record?.status === "completed") return;
+      let until = record?.status === "waiting" ? record.state?.until : undefined;
+      if (until === undefined) {
+        until = timerStart(attempt, scope) + ms;
+        // In a race, a sleep serves as a timeout, so it may extend beyond the deadline.
+        if (!(await extendDeadline(attempt, ms)) && !scope.path.some(({ operation }) => operation.kind === "race")) {
+          // A replay builds this text again, so rewording it could make a parked task diverge.
+          throw new Fatal(`a sleep of ${ms} ms would end after the deadline that the task's caller has set`);
+        }
+        await attempt.commitWaiting(scope, { state: { until } });
+      } else if (record) {
+        await extendDeadlineForRetry(attempt, record);
+      }
+
+      await waitUntil(attempt, scope, { until });
+      await orderTimer(attempt, scope, until);
+      attempt.throwIfEnded(scope);
+      attempt.replay.finish(scope, { status: "completed" });
+    },
+  );
+}
+
+export async function* messages(attempt: Attempt, shouldWait: boolean): AsyncGenerator<string, void> {
+  const { replay, outcomes } = attempt;
+  const scope = attempt.scope();
+  const prefix = replay.nextKey(scope, "messages");
+
+  for (let number = 1; ; number += 1) {
+    const key = `${prefix}/${number}`;
+    const recorded = replay.records.get(key);
+    if (!recorded && scope.isReplaying && !shouldWait) return;
+
+    const outer = scope.participant;
+    const participant = outer && new RaceParticipant(outer, "message", key, outer.clock, replay.now());
+    try {
+      if (recorded) replay.sendMessagePart(recorded);
+      if (recorded) participant?.restore(recorded);
+      while (!replay.records.get(key)) {
+        const seenSignals = outcomes.messageSignals;
+        if (await takeMessage(attempt, scope, key, participant, shouldWait)) continue;
+        if (!shouldWait) return;
+        await listen(attempt, scope, participant, seenSignals);
+      }
+    } finally {
+      participant?.leave(replay.now());
+      if (participant) attempt.changed.notify();
+    }
+
+    attempt.sendOutbox();
+    yield asText(replay.records.get(key)?.result);
+  }
+}
+
+interface SteeringMessage {
+  id: string;
+  content: string;
+  inserted_at: string;
+}
+
+/**
+ * Returns all steering messages of the task, oldest first. The ids of those already consumed are in
+ * `attempt.messageIds`.
+ */
+export async function readSteering({ api, task, messageIds, replay }: Attempt): Promise<SteeringMessage[]> {
+  const steering = await api.request<SteeringMessage[]>("GET", `${pathOf("tasks", task.id)}/messages?steering=true`);
+  if (steering.every(({ id }) => messageIds.has(id))) return steering;
+  // A framework integration consumes a message by writing it in a step, which a replay may not have reached yet.
+  for (const { status, output = [] } of replay.records.all()) {
+    for (const part of output) {
+      if (status === "completed" && part.type === "message") messageIds.add(part.id);
+    }
+  }
+  return steering;
+}
+
+/** Consumes and records the next steering message. Returns false if there is none. */
+async function takeMessage(
+  attempt: Attempt,
+  scope: Scope,
+  key: string,
+  participant: RaceParticipant | undefined,
+  isListener: boolean,
+): Promise<boolean> {
+  const { outcomes, messageIds } = attempt;
+  if (isListener) outcomes.messageReaders += 1;
+  try {
+    const steering = await readSteering(attempt);
+    attempt.throwIfEnded(scope);
+
+    const next = steering.find(({ id }) => !messageIds.has(id));
+    if (!next) return false;
+    if (participant) {
+      await holdForCompetitors(attempt, scope, participant, participant.positionOf(Date.parse(next.inserted_at)));
+      attempt.throwIfEnded(scope);
+      if (messageIds.has(next.id)) {
+        // Another listener has taken it meanwhile.
+        participant.end = undefined;
+        return true;
+      }
+    }
+
+    messageIds.add(next.id);
+    attempt.replay.recordMessage(scope, key, next.id, next.content, participant?.end?.time);
+    return true;
+  } finally {
+    if (isListener) {
+      outcomes.messageReaders -= 1;
+      attempt.changed.notify();
+    }
+  }
+}
+
+async function listen(
+  attempt: Attempt,
+  scope: Scope,
+  participant: RaceParticipant | undefined,
+  seenSignals: number,
+): Promise<void> {
+  const { listening } = attempt.replay;
+  const hasNewSignal = (): boolean => attempt.outcomes.messageSignals !== seenSignals;
+
+  listening.push(scope);
+  if (participant) participant.mayHaveEnded = hasNewSignal;
+  attempt.changed.notify();
+  await attempt.changed.until(() => attempt.hasEnded || scope.isAborted || hasNewSignal());
+
+  listening.splice(listening.indexOf(scope), 1);
+  if (participant) participant.mayHaveEnded = undefined;
+  attempt.throwIfEnded(scope);
+}

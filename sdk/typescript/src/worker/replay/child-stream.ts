@@ -1,0 +1,147 @@
+// Buffers the parts that a call with `stream: true` has read from its child's stream, until they are copied to the
+// parent's stream. A seq is the sequence number of a chunk in the child's stream. It does no I/O.
+
+import type { StreamEvent } from "../../client/tasks/task-handle.js";
+import { isFields, type Part, textOf, type Turn } from "../../client/values.js";
+import { digest, TextDigest } from "./digests.js";
+import { Fatal } from "../errors.js";
+import type { RecordState } from "./records.js";
+
+const RELAYED_TYPES = new Set(["text", "reasoning", "tool_call", "tool_result", "file", "data", "task"]);
+
+/** Returns a child's part as its parent writes it, or `undefined` if it concerns only the child. */
+function relayedPart(child: string, part: Part): Part | undefined {
+  if (!RELAYED_TYPES.has(part.type)) return undefined;
+  if (part.type === "text" && part.parent === undefined) {
+    return part.text ? { type: "text", text: part.text } : undefined;
+  }
+  const ids = (["id", "call", "parent"] as const).filter((field) => part[field] !== undefined);
+  return { ...part, parent: child, ...Object.fromEntries(ids.map((field) => [field, `${child}:${part[field]}`])) };
+}
+
+export class ChildStream {
+  hasEnded = false;
+  /** The seq of the child's last `step` part, up to which its output is final. */
+  stepSeq = 0;
+  /**
+   * Set if the child has retracted parts that were already copied. A replay must read this far before it copies
+   * anything.
+   */
+  restartSeq: number | undefined;
+  readonly #childId: string;
+  #parts: { seq: number; part: Part }[] = [];
+  #hasJoined = false;
+  #readSeq = 0;
+  #takenSeq = 0;
+  readonly #takenText = new TextDigest();
+  #storedSeq: number;
+
+  /**
+   * The buffer counts as current only after it has read up to `storedSeq`, because a restart before that may retract
+   * parts.
+   */
+  constructor(child: string, storedSeq: number) {
+    this.#childId = child;
+    this.#storedSeq = storedSeq;
+  }
+
+  get isCurrent(): boolean {
+    return this.hasEnded || (this.#hasJoined && this.#readSeq >= this.#storedSeq);
+  }
+
+  get hasParts(): boolean {
+    return this.#parts.length > 0;
+  }
+
+  add(data: StreamEvent): void {
+    switch (data.event) {
+      case "stream.joined":
+        if (data.truncated) throw this.#incompleteError("has expired");
+        this.#hasJoined = true;
+        this.#storedSeq = Math.max(this.#storedSeq, data.seq);
+        break;
+      case "stream.restart":
+        this.#parts = this.#parts.filter(({ seq }) => seq <= data.keep_seq);
+        if (this.#takenSeq > data.keep_seq) this.restartSeq = this.#readSeq + 1;
+        break;
+      case "stream.chunk":
+        this.#addChunk(data.seq, { type: "text", ...data.part } as Part, data.content);
+        break;
+      case "stream.error":
+      case "stream.done":
+        if ("error" in data && isFields(data.error) && data.error.type === "chunks_lost") {
+          throw this.#incompleteError("has lost chunks");
+        }
+        this.hasEnded = true;
+    }
+  }
+
+  /** Removes and returns the parts up to a seq. */
+  take(lastSeq = Infinity): Part[] {
+    const count = this.#parts.findIndex(({ seq }) => seq > lastSeq);
+    const taken = this.#parts.splice(0, count === -1 ? Infinity : count);
+    this.#takenSeq = taken.at(-1)?.seq ?? this.#takenSeq;
+    const parts = taken.map(({ part }) => part);
+    this.#takenText.add(textOf(parts));
+    return parts;
+  }
+
+  /** The length and the digest of the text that was taken. */
+  get takenText(): [number, string] {
+    return this.#takenText.current();
+  }
+
+  /** Replaces an expired stream by the child's history, if that continues the text which is already final. */
+  finishFrom({ status, parts }: Turn, { relayed = 0, relayed_text = [0, digest("")] }: RecordState): void {
+    const text = textOf(parts);
+    let [finalCharsLeft] = relayed_text;
+
+    // If the server has not kept the parts, the history has only the output, with the seq 0.
+    const hasOutput = status === "completed" && (text || parts.some(({ seq }) => seq));
+    if (!hasOutput || this.#takenSeq > 0 || digest(text.slice(0, finalCharsLeft)) !== relayed_text[1]) {
+      throw this.#incompleteError("has expired");
+    }
+
+    const final: Part[] = [];
+    const rest: Part[] = [];
+    for (const { seq = 0, ...part } of parts) {
+      const partText = textOf([part]);
+      if (partText) {
+        final.push({ type: "text", text: partText.slice(0, finalCharsLeft) });
+        rest.push({ type: "text", text: partText.slice(finalCharsLeft) });
+        finalCharsLeft = Math.max(0, finalCharsLeft - partText.length);
+        continue;
+      }
+
+      const isFinal = seq > 0 && seq <= relayed;
+      if (isFinal) final.push(part);
+
+      // A task's part may have changed its status since, and replaces the earlier one.
+      if (!isFinal || part.type === "task") rest.push(part);
+    }
+
+    this.#parts = [final, rest].flatMap((group, seqOffset) =>
+      group
+        .flatMap((part) => relayedPart(this.#childId, part) ?? [])
+        .map((part) => ({ seq: relayed + seqOffset, part })),
+    );
+    this.stepSeq = 0;
+    this.hasEnded = true;
+  }
+
+  #addChunk(seq: number, chunkPart: Part, text: string): void {
+    if (seq !== this.#readSeq + 1) throw this.#incompleteError(`lacks chunk ${this.#readSeq + 1}`);
+    this.#readSeq = seq;
+    if (chunkPart.type === "step") this.stepSeq = seq;
+    const part = relayedPart(this.#childId, chunkPart.type === "text" ? { ...chunkPart, text } : chunkPart);
+    if (part) this.#parts.push({ seq, part });
+  }
+
+  #incompleteError(reason: string): Fatal {
+    return new Fatal(
+      `the output of the child task ${this.#childId} cannot be relayed to this task's stream, because the ` +
+        `child's stream ${reason}. To continue without that output, remove the \`stream\` option from ` +
+        "task.call() and retry this task. To run the child again, retry with `from` set to the call's step number",
+    );
+  }
+}

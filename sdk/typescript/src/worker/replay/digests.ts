@@ -1,0 +1,115 @@
+// Computes the hashes with which a replay matches an operation to its stored record.
+
+import { createHash } from "node:crypto";
+import { withoutSignatures } from "../../client/files/file-values.js";
+import { isFields } from "../../client/values.js";
+import { PARTIAL } from "./record-matching.js";
+
+/**
+ * Limits on how much of a step's arguments is hashed. An agent may pass its whole history to every step, so hashing all
+ * of it would take quadratic time.
+ */
+const VALUES_MAX = 500;
+const CHARS_MAX = 64 * 1024;
+
+const hashOf = (text: string): string => createHash("sha256").update(text).digest("hex").slice(0, 24);
+
+/** Hashes a JSON value. The order of keys and the signatures in file URLs do not affect the hash. */
+export function digest(value: unknown): string {
+  const sortKeys = (_: string, item: unknown): unknown =>
+    isFields(item)
+      ? Object.fromEntries(
+          Object.keys(item)
+            .sort()
+            .map((name) => [name, item[name]]),
+        )
+      : item;
+  return hashOf(withoutSignatures(JSON.stringify(value ?? null, sortKeys)));
+}
+
+const quoted = (text: string): string => withoutSignatures(JSON.stringify(text));
+
+/** Computes the digest of a growing text without reading all of it each time. */
+export class TextDigest {
+  readonly #hash = createHash("sha256").update('"');
+  #unhashed = "";
+  #length = 0;
+
+  add(text: string): void {
+    this.#unhashed += text;
+    this.#length += text.length;
+  }
+
+  /** Returns the length of the text, and what `digest` returns for it. */
+  current(): [number, string] {
+    const text = this.#unhashed;
+    // The tail is not hashed yet, because more text could complete a surrogate pair or a signed URL there. Such a URL
+    // starts with "h" and has no space.
+    const lastWordStart = text.lastIndexOf(" ") + 1;
+    const end = lastWordStart + text.slice(lastWordStart).search(/h|[\ud800-\udbff]?$/);
+    this.#hash.update(quoted(text.slice(0, end)).slice(1, -1));
+    this.#unhashed = text.slice(end);
+    return [this.#length, this.#hash.copy().update(quoted(this.#unhashed).slice(1)).digest("hex").slice(0, 24)];
+  }
+}
+
+/**
+ * Whether an object is plain data. An object with methods, such as the task or a client, may change and still be the
+ * same argument.
+ */
+function isPlainData(value: object): boolean {
+  const prototype: unknown = Object.getPrototypeOf(value);
+  return (
+    (prototype === Object.prototype || prototype === null) &&
+    !Object.values(value).some((item) => typeof item === "function")
+  );
+}
+
+/**
+ * Hashes a step's arguments, which may be any values. The hash starts with `PARTIAL` if it does not cover all of them.
+ */
+export function digestOfArguments(args: unknown[]): string {
+  if (args.length === 0) return PARTIAL;
+
+  let valueCount = 0;
+  let charCount = 0;
+  let isComplete = true;
+
+  function markPartial(): string {
+    isComplete = false;
+    return PARTIAL;
+  }
+
+  function text(given: string): string {
+    const fullText = withoutSignatures(given);
+    const included = fullText.slice(0, Math.max(0, CHARS_MAX - charCount));
+    charCount += included.length;
+    return `${fullText.length}:${included}${included.length < fullText.length ? markPartial() : ""}`;
+  }
+
+  function describeList(items: unknown[]): string {
+    const included = [];
+    for (const item of items) {
+      if (valueCount >= VALUES_MAX) return `[${items.length}:${included.join()}${markPartial()}]`;
+      included.push(describe(item));
+    }
+    return `[${included.join()}]`;
+  }
+
+  function describe(value: unknown): string {
+    valueCount += 1;
+    if (typeof value === "string") return text(value);
+    if (typeof value === "function" || typeof value === "symbol") return markPartial();
+    if (typeof value !== "object" || value === null) return String(value);
+    if (Array.isArray(value)) return describeList(value);
+    if (value instanceof Date || value instanceof URL) return text(String(value.toJSON()));
+    if (value instanceof Uint8Array) return text(Buffer.from(value.subarray(0, CHARS_MAX + 1)).toString("latin1"));
+    if (!isPlainData(value)) return markPartial();
+
+    const entries = Object.entries(value).sort(([a], [b]) => (a < b ? -1 : 1));
+    return `{${describeList(entries.flat())}}`;
+  }
+
+  const hash = hashOf(describeList(args));
+  return isComplete ? hash : PARTIAL + hash;
+}

@@ -1,0 +1,173 @@
+// Converts values to JSON in two ways. Values for other programs become plain JSON. Step results use a tagged encoding,
+// from which a replay restores types such as `Map` and `Uint8Array`.
+
+import { toMicros } from "../../client/agents/amounts.js";
+import { Fatal, throwFatalIfPermanent } from "../errors.js";
+import type { RecordState } from "./records.js";
+
+const TAG = "$muster";
+/**
+ * Deeper step results are stored as text. The server accepts 64 levels of JSON, and a record is nested inside a
+ * request.
+ */
+const DEPTH_MAX = 40;
+/** The maximum depth of other values, which a request wraps in up to five more levels. */
+const LEVELS_MAX = 59;
+
+type Replacer = (this: Record<string, unknown>, name: string, item: unknown) => unknown;
+
+function wouldBeEmptied(item: object): boolean {
+  if ([Map, Set, Promise, Response, DataView].some((Class) => item instanceof Class)) return true;
+  const prototype: unknown = Object.getPrototypeOf(item);
+  const isPlain = prototype === null || Object.getPrototypeOf(prototype) === null;
+
+  return (
+    !isPlain &&
+    !Array.isArray(item) &&
+    !ArrayBuffer.isView(item) &&
+    Object.keys(item).length === 0 &&
+    item.valueOf() === item
+  );
+}
+
+function rejectLossyValue(_: string, item: unknown): unknown {
+  if (typeof item === "object" && item !== null && wouldBeEmptied(item)) {
+    throw new TypeError(`a ${item.constructor.name} would become {} in JSON and lose its contents`);
+  }
+  return item;
+}
+
+function stringify(what: string, value: unknown, replacer: Replacer): string {
+  try {
+    const text = JSON.stringify(value, replacer) as string | undefined;
+    if (text === undefined) throw new TypeError(`it is a ${typeof value}`);
+    return text;
+  } catch (error) {
+    throw new Fatal(`${what} must be JSON: ${(error as Error).message}`);
+  }
+}
+
+/** Returns the value after a round trip through JSON. Throws `Fatal` if the value cannot be represented. */
+export function checkedJson(what: string, value: unknown): unknown {
+  return value === undefined ? undefined : JSON.parse(stringify(what, value, rejectLossyValue));
+}
+
+/** Checks the depth of JSON that is sent later or in a batch, where the server's error would not reach the handler. */
+export function checkedDepth<T>(what: string, value: T): T {
+  if (isDeeperThan(value, LEVELS_MAX)) throw new Fatal(`${what} must not nest deeper than ${LEVELS_MAX} levels`);
+  return value;
+}
+
+/** Checks a name early. The server would reject it only when its record is stored, which would fail the task. */
+export function checkedName(name: string): string {
+  if (/\p{Surrogate}/u.test(name)) {
+    throw new Fatal(`the name ${JSON.stringify(name)} is not valid Unicode, because it has an unpaired surrogate`);
+  }
+  return name;
+}
+
+export function checkedString(what: string, value: unknown): string {
+  if (typeof value !== "string") throw new Fatal(`${what} must be a string, not ${typeof value}`);
+  return value;
+}
+
+const base64 = (bytes: Uint8Array): string => Buffer.from(bytes).toString("base64");
+const bytesOf = (text: string): Uint8Array<ArrayBuffer> => new Uint8Array(Buffer.from(text, "base64"));
+
+const VIEWS: Record<string, new (buffer: ArrayBuffer) => unknown> = {
+  DataView,
+  Int8Array,
+  Uint8ClampedArray,
+  Int16Array,
+  Uint16Array,
+  Int32Array,
+  Uint32Array,
+  Float32Array,
+  Float64Array,
+  BigInt64Array,
+  BigUint64Array,
+};
+
+/**
+ * Returns the type tag and the JSON representation of a value that plain JSON would change. It takes the value before
+ * `toJSON` is applied.
+ */
+function tagOf(original: unknown): [string, unknown] | undefined {
+  if (typeof original === "bigint") return ["bigint", String(original)];
+  if (typeof original === "number") return Number.isFinite(original) ? undefined : ["number", String(original)];
+  if (typeof original !== "object" || original === null) return undefined;
+  if (Buffer.isBuffer(original)) return ["Buffer", base64(original)];
+  if (original instanceof Uint8Array) return ["Uint8Array", base64(original)];
+  if (original instanceof ArrayBuffer) return ["ArrayBuffer", base64(new Uint8Array(original))];
+  if (ArrayBuffer.isView(original) && Object.hasOwn(VIEWS, original.constructor.name)) {
+    return [
+      "view",
+      [original.constructor.name, base64(new Uint8Array(original.buffer, original.byteOffset, original.byteLength))],
+    ];
+  }
+  if (original instanceof Map) return ["Map", [...original]];
+  if (original instanceof Set) return ["Set", [...original]];
+  return TAG in original ? ["object", Object.entries(original)] : undefined;
+}
+
+const REVIVERS: Record<string, (encoded: never) => unknown> = {
+  bigint: BigInt,
+  number: Number,
+  Buffer: (text: string) => Buffer.from(text, "base64"),
+  Uint8Array: bytesOf,
+  ArrayBuffer: (text: string) => bytesOf(text).buffer,
+  view: ([name, text]: [string, string]) => new (VIEWS[name] ?? Uint8Array)(bytesOf(text).buffer),
+  Map: (entries: [unknown, unknown][]) => new Map(entries),
+  Set: (items: unknown[]) => new Set(items),
+  object: Object.fromEntries,
+};
+
+function isDeeperThan(value: unknown, levels: number): boolean {
+  if (typeof value !== "object" || value === null) return false;
+  return levels === 0 || Object.values(value).some((item) => isDeeperThan(item, levels - 1));
+}
+
+export interface EncodedResult {
+  result?: unknown;
+  state?: RecordState;
+}
+
+/** Returns the record fields that store a value. */
+export function encodeResult(what: string, value: unknown): EncodedResult {
+  if (value === undefined) return {};
+  if (typeof value === "string" && !/\p{Surrogate}/u.test(value)) return { result: value };
+
+  const state: RecordState = {};
+  const text = stringify(what, value, function (name, item) {
+    const tag = tagOf(this[name]);
+    if (!tag) return rejectLossyValue(name, item);
+    state.tagged = true;
+    return { [TAG]: tag[0], value: tag[1] };
+  });
+
+  const result: unknown = JSON.parse(text);
+  // The server would reject deeply nested JSON and replace unpaired surrogates, so such results are stored as text.
+  const needsText = isDeeperThan(result, DEPTH_MAX) || /\\ud[89a-f]/.test(text);
+  return needsText ? { result: text, state: { ...state, as_text: true } } : { result, state };
+}
+
+/** Returns a fresh copy of a stored result, because the handler may modify it. */
+export function decodeResult({ result, state = {} }: EncodedResult): unknown {
+  if (!state.as_text && (typeof result !== "object" || result === null)) return result;
+  const revive = (_: string, item: { [TAG]?: string; value: never } | null): unknown => {
+    const reviver = REVIVERS[item?.[TAG] ?? ""];
+    return reviver && item ? reviver(item.value) : item;
+  };
+
+  const text = state.as_text ? (result as string) : JSON.stringify(result);
+  return JSON.parse(text, state.tagged ? revive : undefined);
+}
+
+/** Returns the amount in millionths. */
+export function checkedAmount(name: string, amount: unknown): bigint {
+  try {
+    return toMicros(amount, name);
+  } catch (error) {
+    return throwFatalIfPermanent(error);
+  }
+}

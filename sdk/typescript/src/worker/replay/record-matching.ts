@@ -1,0 +1,249 @@
+// Matches operations that have the same name within one scope to their stored records. It does no I/O.
+//
+// As long as the operations start in a fixed order, the nth operation gets the nth record, whatever its arguments are.
+// Once the order is known to vary, an operation gets the record with the same digest (the hash of its arguments), or a
+// new record. An effect is a step that pays or sends something, and so must never be repeated.
+
+import { ReplayDiverged } from "../errors.js";
+import type { RecordState, StepRecord } from "./records.js";
+
+/** The prefix of a digest that does not identify a step, because it has no arguments or some cannot be compared. */
+export const PARTIAL = "?";
+
+export class RecordMatcher {
+  /**
+   * Whether an operation started at a nondeterministic time while another was open. A replay may then see another
+   * order.
+   */
+  #isUnordered: boolean;
+  /** Whether an operation has found its arguments in a record at a different position. */
+  #isReordered = false;
+  /** Whether an operation has taken the record at its position although the arguments differed. */
+  #hasMatchedByPosition = false;
+  /** Whether every operation started directly after another operation, and while no other one of this name was open. */
+  #isSequential = true;
+  /** The name of an effect that matched no record, and was therefore paid or sent in this attempt. */
+  #newEffect = "";
+  /** Whether any recorded operation started before the previous one had ended. */
+  readonly #hasOverlapped: boolean;
+  readonly #recordsByKey: Map<string, StepRecord>;
+  readonly #byDigest = new Map<string, StepRecord[]>();
+  readonly #takenKeys = new Set<string>();
+  /**
+   * The digests of records that were matched despite different arguments or a different position. If such a digest
+   * comes again, the match was wrong.
+   */
+  readonly #suspectDigests = new Set<string>();
+  readonly #countByDigest = new Map<string, number>();
+  #startedCount = 0;
+  #openCount = 0;
+  #highestNumber = 0;
+
+  constructor(
+    readonly keyPrefix: string,
+    recorded: StepRecord[],
+  ) {
+    this.#recordsByKey = new Map(recorded.map((record) => [record.key, record]));
+    this.#isUnordered = recorded.some(({ state }) => state?.unordered);
+    this.#hasOverlapped = recorded
+      .slice(1)
+      .some(({ began = 0 }, position) => began < (recorded[position]?.order ?? Infinity));
+
+    for (const record of recorded) {
+      this.#highestNumber = Math.max(this.#highestNumber, Number(record.key.slice(keyPrefix.length + 1)) || 0);
+      if (!record.digest) continue;
+
+      const sameDigest = this.#byDigest.get(record.digest) ?? [];
+      sameDigest.push(record);
+      this.#byDigest.set(record.digest, sameDigest);
+    }
+  }
+
+  /** Whether an operation whose arguments differ from the record at its position can get a key without waiting. */
+  get isDecided(): boolean {
+    return this.#isUnordered || this.#isReordered || this.#hasMatchedByPosition;
+  }
+
+  /**
+   * Registers an operation and returns its position, counted from 1. Its start is deterministic if it directly follows
+   * the start or end of another operation.
+   */
+  begin(isStartDeterministic: boolean, digest?: string): number {
+    this.#isUnordered ||= this.#openCount > 0 && !isStartDeterministic;
+    this.#isSequential &&= this.#openCount === 0 && isStartDeterministic;
+    this.#openCount += 1;
+    if (digest) this.#countByDigest.set(digest, (this.#countByDigest.get(digest) ?? 0) + 1);
+    this.#startedCount += 1;
+    return this.#startedCount;
+  }
+
+  end(): void {
+    this.#openCount -= 1;
+  }
+
+  /** Returns the facts about this group that an operation's record stores for a replay. */
+  state(digest: string): RecordState {
+    return {
+      ...(this.#isUnordered && { unordered: true }),
+      ...(Number(this.#countByDigest.get(digest)) > 1 && { repeated: true }),
+    };
+  }
+
+  keyByPosition(position: number): string {
+    const key = `${this.keyPrefix}#${position}`;
+    return this.#takenKeys.has(key) ? this.#newKey(position) : this.#take(key);
+  }
+
+  /**
+   * Matches a call by its variant (the hash of its capability and agreement). Records of an older library have no
+   * variant, and match by position.
+   */
+  keyByVariant(position: number, variant: string): string {
+    const recordAtPosition = this.#recordAt(position);
+    if (recordAtPosition && (recordAtPosition.state?.variant ?? variant) === variant) {
+      return this.#take(recordAtPosition.key);
+    }
+    for (const { key, state } of this.#recordsByKey.values()) {
+      if (state?.variant === variant && !this.#takenKeys.has(key)) return this.#take(key);
+    }
+    return this.#newKey(position);
+  }
+
+  /**
+   * Matches a sleep. Durations are often computed from the clock, so they are compared only if sleeps have overlapped.
+   */
+  keyByDigestOrPosition(position: number, digest: string): string {
+    if (this.#hasOverlapped && this.#recordAt(position)?.digest !== digest) {
+      const match = this.#match(digest);
+      if (match) return this.#take(match.key);
+    }
+    return this.keyByPosition(position);
+  }
+
+  /**
+   * Matches a step. Returns `undefined` if the match depends on whether more steps of this name start. The caller then
+   * waits for them, and calls again with `hasWaited`.
+   */
+  keyOfStep(
+    position: number,
+    digest: string,
+    name: string,
+    hasWaited: boolean,
+    isInterchangeable = false,
+  ): string | undefined {
+    const recordAtPosition = this.#recordAt(position);
+    // Records that were imported from an older library's checkpoint have no digest.
+    if (recordAtPosition && recordAtPosition.digest === undefined) return this.#take(recordAtPosition.key);
+    if (this.#suspectDigests.has(digest)) {
+      throw orderError(name, "started in a different order than in an earlier attempt");
+    }
+    if (this.#isUnordered) return this.#keyInAnyOrder(position, digest, name, isInterchangeable);
+    if (recordAtPosition?.digest === digest) return this.#take(recordAtPosition.key);
+
+    const match = this.#match(digest);
+    if (match && !match.state?.repeated) {
+      this.#isReordered = true;
+      this.#suspectDigests.add(digest);
+      return this.#take(match.key);
+    }
+
+    if (!recordAtPosition || this.#isReordered) return this.#newKey(position);
+    if (!hasWaited && !this.#hasMatchedByPosition) return undefined;
+    this.#hasMatchedByPosition = true;
+    if (recordAtPosition.digest && !this.#countByDigest.has(recordAtPosition.digest)) {
+      this.#suspectDigests.add(recordAtPosition.digest);
+    }
+    return this.#take(recordAtPosition.key);
+  }
+
+  /** Like `keyOfStep`, but for a charge or a message. Effects with equal arguments may take each other's records. */
+  keyOfEffect(position: number, digest: string, name: string, hasWaited: boolean): string | undefined {
+    let recordAtPosition = this.#recordAt(position);
+    const match = recordAtPosition?.digest === digest ? recordAtPosition : this.#match(digest);
+    if (match) {
+      this.#isReordered ||= match !== recordAtPosition;
+      return this.#take(match.key);
+    }
+
+    // In sequential code, an earlier match at another position was a coincidence, and has left a record unmatched.
+    if (this.#isSequential && this.#takenKeys.has(`${this.keyPrefix}#${position}`)) {
+      [recordAtPosition] = this.#unmatchedRecords();
+    }
+    if (recordAtPosition && !this.#isUnordered && (this.#isSequential || !this.#isReordered)) {
+      if (!hasWaited && !this.isDecided) return undefined;
+      this.#hasMatchedByPosition = true;
+      this.#suspectDigests.add(recordAtPosition.digest ?? "");
+      return this.#take(recordAtPosition.key);
+    }
+
+    if (this.#suspectDigests.has(digest)) throw repeatedEffectError(name, "would repeat");
+    this.#newEffect = name;
+    return this.#newKey(position);
+  }
+
+  /**
+   * Throws if this attempt ran a new effect while a completed record stayed unmatched. The two may be the same effect
+   * with different arguments.
+   */
+  checkEffects(): void {
+    if (this.#newEffect && this.#unmatchedRecords().some(({ status }) => status === "completed")) {
+      throw repeatedEffectError(this.#newEffect, "may have repeated");
+    }
+  }
+
+  #unmatchedRecords(): StepRecord[] {
+    return [...this.#recordsByKey.values()].filter(({ key }) => !this.#takenKeys.has(key));
+  }
+
+  #keyInAnyOrder(position: number, digest: string, name: string, isInterchangeable: boolean): string {
+    const recordCount = this.#byDigest.get(digest)?.length ?? 0;
+    const match = this.#match(digest);
+    // Equal arguments do not prove that two steps are the same, because their functions may be different closures.
+    if (
+      !isInterchangeable &&
+      (recordCount > 1 || Number(this.#countByDigest.get(digest)) > 1) &&
+      this.#byDigest.has(digest)
+    ) {
+      throw orderError(name, "can start in any order, and a replay cannot distinguish them by their arguments");
+    }
+    return match ? this.#take(match.key) : this.#newKey(position);
+  }
+
+  #recordAt(position: number): StepRecord | undefined {
+    const key = `${this.keyPrefix}#${position}`;
+    return this.#takenKeys.has(key) ? undefined : this.#recordsByKey.get(key);
+  }
+
+  /** Returns the first unmatched record with this digest. */
+  #match(digest: string): StepRecord | undefined {
+    const withDigest = this.#byDigest.get(digest) ?? [];
+    while (withDigest[0] && this.#takenKeys.has(withDigest[0].key)) withDigest.shift();
+    return withDigest[0];
+  }
+
+  #newKey(position: number): string {
+    const key = `${this.keyPrefix}#${position}`;
+    if (!this.#takenKeys.has(key) && !this.#recordsByKey.has(key)) return this.#take(key);
+    this.#highestNumber = Math.max(this.#highestNumber, this.#startedCount) + 1;
+    return this.#take(`${this.keyPrefix}#${this.#highestNumber}`);
+  }
+
+  #take(key: string): string {
+    this.#takenKeys.add(key);
+    return key;
+  }
+}
+
+function orderError(name: string, problem: string): ReplayDiverged {
+  return new ReplayDiverged(
+    `the steps named '${name}' ${problem}: give each step an id, or pass each step different arguments`,
+  );
+}
+
+function repeatedEffectError(name: string, problem: string): ReplayDiverged {
+  return new ReplayDiverged(
+    `'${name}' ${problem} a call from an earlier attempt, because the arguments or the order of the calls ` +
+      "changed. If an argument can vary, compute it in a step. If you use Promise.all(), wrap each " +
+      "parallel branch in a step that has an id",
+  );
+}

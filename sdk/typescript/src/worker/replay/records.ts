@@ -1,0 +1,213 @@
+// Holds a task's step records, both the stored ones and those that have yet to be sent. It does no I/O.
+//
+// A record stores the outcome of one operation. Its key is the operation's path from the handler, such as
+// `/step:a#1/call:b#2`. A scope is the handler or an operation that contains others. A scope's mark is the operation
+// before which the stream has all of that scope's output.
+
+import type { Fields } from "../../client/values.js";
+import type { Output } from "./outbox.js";
+
+/** The key of the handler's own scope. */
+export const ROOT = "";
+/** The key prefix of the record that names a child of `task.start`. No operation of the handler has such a key. */
+export const STARTED_CHILD_PREFIX = "/started:";
+/** Every record that is sent names this language, because a retry may keep any subset of the records. */
+export const LANGUAGE = "TypeScript";
+
+export type RecordKind =
+  "step" | "question" | "approval" | "call" | "sleep" | "message" | "event" | "race" | "branch" | "handler";
+export type RecordStatus = "pending" | "running" | "waiting" | "completed" | "caught" | "failed" | "withdrawn";
+
+/** The part of a record that only the library reads. The server stores it without interpreting it. */
+export interface RecordState {
+  /** The language of the library that wrote the record. */
+  language?: string;
+  /** How `result` is encoded. */
+  tagged?: boolean;
+  as_text?: boolean;
+  /** What `RecordMatcher` knew about steps of the same name when the record was written. */
+  unordered?: boolean;
+  repeated?: boolean;
+  /** The end of a sleep, a backoff or the wait for an event. */
+  until?: number;
+  /** In a race: the time on its branch's clock at which the operation ended, or at which its backoff ends. */
+  at?: number;
+  /** How many failed tries count against the step's own `retries`, and whether the retries are used up. */
+  failures?: number;
+  exhausted?: boolean;
+  /** The copy of a step's error, as JSON text. */
+  thrown?: string;
+  /** How many items of a failed step's `output` a `step` part had made final. */
+  final?: number;
+  output_omitted?: boolean;
+  idempotency_key?: string;
+  /** The ids under which a question was asked and withdrawn. The server knows them as answered. */
+  former_ids?: string[];
+  /** The id of a steering message. */
+  message?: string;
+  /** The hash of the capability and the agreement, for a child whose target is an agent's id. */
+  variant?: string;
+  /** For a call with `stream`: the child's seq up to which its output is final in this task's stream. */
+  relayed?: number;
+  /** The length and the digest of the child's text up to `relayed`. */
+  relayed_text?: [number, string];
+  /** The child's seq at which it retracted output that the call had already copied. */
+  restart?: number;
+  /** The number of the batch in which `task.map` yielded the child's result. */
+  pull?: number;
+  /** The child's text, for a call from an older library's checkpoint whose end is already in the stream. */
+  text?: string;
+}
+
+/** The manual describes the fields. A record is never modified in place, because the outbox may still refer to it. */
+export interface StepRecord {
+  number: number;
+  revision: number;
+  key: string;
+  kind: RecordKind;
+  name: string;
+  status: RecordStatus;
+  parent?: number | undefined;
+  digest?: string | undefined;
+  tries?: number;
+  attempt?: number;
+  started_ms?: number;
+  ended_ms?: number | undefined;
+  began?: number;
+  order?: number | undefined;
+  question?: string;
+  child?: string | undefined;
+  event?: number | undefined;
+  left_behind?: boolean;
+  cleanup?: boolean;
+  error?: unknown;
+  /**
+   * Set once the record's output is final in the stream. If several records have a mark for a scope, the highest `at`
+   * wins.
+   */
+  marks?: { at: number; scopes: Record<string, string | null> } | undefined;
+  state?: RecordState;
+  output?: Output[] | undefined;
+  result?: unknown;
+}
+
+export type RecordChanges = Partial<Omit<StepRecord, "number" | "revision" | "key" | "parent">>;
+
+/** Whether a replay uses the record's outcome instead of running the operation again. */
+export const isFinished = (record: StepRecord | undefined): record is StepRecord & { status: "completed" | "caught" } =>
+  record?.status === "completed" || record?.status === "caught";
+
+export const isOpen = ({ status }: StepRecord): boolean => status === "running" || status === "waiting";
+
+/** Returns a key without its trailing number. Operations of the same name in a scope share this prefix. */
+export const keyPrefixOf = (key: string): string => key.slice(0, key.lastIndexOf("#"));
+
+function addTo(index: Map<string, string[]>, name: string, key: string): void {
+  const keys = index.get(name);
+  if (keys) keys.push(key);
+  else index.set(name, [key]);
+}
+
+export class Records {
+  /** The mark of each scope, by the scope's key. */
+  readonly marks: Map<string, string>;
+  lastOrder = 0;
+  readonly #byKey = new Map<string, StepRecord>();
+  readonly #byParent = new Map<string, string[]>();
+  readonly #byKeyPrefix = new Map<string, string[]>();
+  readonly #pending = new Map<string, StepRecord>();
+  /** The keys of an older library's records. They never get a language, so that every replay recognises them. */
+  readonly olderKeys: Set<string>;
+  #revision = 0;
+  #lastNumber = 0;
+
+  /** `stored` is in the order of the numbers. */
+  constructor(stored: StepRecord[], marks: Record<string, string> = {}) {
+    this.marks = new Map(Object.entries(marks));
+    this.olderKeys = new Set(stored.filter(({ state }) => !state?.language).map(({ key }) => key));
+
+    const keys = new Map(stored.map(({ number, key }) => [number, key]));
+    for (const record of stored) {
+      this.#add(record, record.parent === undefined ? ROOT : (keys.get(record.parent) ?? ROOT));
+      this.#revision = Math.max(this.#revision, record.revision);
+    }
+
+    for (const { scopes } of stored.flatMap(({ marks }) => marks ?? []).sort((a, b) => a.at - b.at)) {
+      for (const [scope, mark] of Object.entries(scopes)) {
+        if (mark === null) this.marks.delete(scope);
+        else this.marks.set(scope, mark);
+      }
+    }
+  }
+
+  get size(): number {
+    return this.#byKey.size;
+  }
+
+  get hasPending(): boolean {
+    return this.#pending.size > 0;
+  }
+
+  get(key: string): StepRecord | undefined {
+    return this.#byKey.get(key);
+  }
+
+  all(): Iterable<StepRecord> {
+    return this.#byKey.values();
+  }
+
+  /** The records directly inside a scope. */
+  inside(key: string): StepRecord[] {
+    return this.#lookUp(this.#byParent.get(key));
+  }
+
+  withKeyPrefix(keyPrefix: string): StepRecord[] {
+    return this.#lookUp(this.#byKeyPrefix.get(keyPrefix));
+  }
+
+  /** Returns the current marks of these scopes, in the format of a record's `marks` field. */
+  marksOf(scopes: string[]): StepRecord["marks"] {
+    const entries = scopes.map((scope) => [scope, this.marks.get(scope) ?? null] as const);
+    return { at: this.#revision + 1, scopes: Object.fromEntries(entries) };
+  }
+
+  /** Updates a record, or adds it inside an existing parent record. The change is sent with the next commit. */
+  put(key: string, changes: RecordChanges, parentKey = ROOT): StepRecord {
+    const earlier = this.#byKey.get(key);
+    const number = key === ROOT ? 0 : this.#lastNumber + 1;
+    const parent = parentKey === ROOT ? undefined : this.#byKey.get(parentKey)?.number;
+    const identity = earlier ?? { number, key, parent };
+
+    this.#revision += 1;
+    const record = { ...identity, ...changes, revision: this.#revision } as StepRecord;
+    this.#add(record, parentKey);
+    this.#pending.set(key, record);
+    return record;
+  }
+
+  takePending(): StepRecord[] {
+    const pending = [...this.#pending.values()];
+    this.#pending.clear();
+    return pending.map((record) =>
+      this.olderKeys.has(record.key) ? record : { ...record, state: { ...record.state, language: LANGUAGE } },
+    );
+  }
+
+  #add(record: StepRecord, parentKey: string): void {
+    const { key, number, order = 0 } = record;
+    if (key !== ROOT && !this.#byKey.has(key)) {
+      addTo(this.#byParent, parentKey, key);
+      addTo(this.#byKeyPrefix, keyPrefixOf(key), key);
+    }
+    this.#byKey.set(key, record);
+    this.#lastNumber = Math.max(this.#lastNumber, number);
+    this.lastOrder = Math.max(this.lastOrder, order);
+  }
+
+  #lookUp(keys: string[] = []): StepRecord[] {
+    return keys.flatMap((key) => this.#byKey.get(key) ?? []);
+  }
+}
+
+/** A line of the handler's log, as it is sent. */
+export type LogLine = Fields;

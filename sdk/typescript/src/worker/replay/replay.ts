@@ -1,0 +1,555 @@
+// Decides what an operation gets in a replay, and which output is sent, held or dropped. It does no I/O.
+//
+// Take this handler, whose worker is lost after "Done":
+//
+//   write("Hi. ");  step("a", () => write("A"));  write("Done");  step("b", …)
+//
+//   attempt 1   sends "Hi. ", "A", then a `step` part with the record of /step:a#1, then "Done".
+//   attempt 2   drops "Hi. ", gets the result of /step:a#1 without running it, sends "Done", and runs /step:b#1.
+//
+// The handler and its operations form a tree of scopes, and each operation has a key that names its record. A `step`
+// part makes all earlier output final. The first chunk of a new attempt retracts the output that is not final, which
+// here is the first "Done".
+//
+// A scope's mark is the operation at which its final output ends, here /step:a#1. A replay drops what the scope writes
+// until it has reached that operation. Parallel steps hold back their output until they end, and their records store an
+// `order`, so that they end in the same order in every attempt.
+
+import { type Checkpoint, importEntries } from "./checkpoint.js";
+import { type RaceParticipant, joinRace } from "./race-order.js";
+import { Fatal, ReplayDiverged } from "../errors.js";
+import { Failures } from "./failures.js";
+import { Logs } from "./logs.js";
+import { RecordMatcher } from "./record-matching.js";
+import { append, Outbox, type Output } from "./outbox.js";
+import {
+  type RecordChanges,
+  isFinished,
+  isOpen,
+  Records,
+  ROOT,
+  STARTED_CHILD_PREFIX,
+  type StepRecord,
+} from "./records.js";
+import { type Operation, Scope, type Wait } from "./scope.js";
+
+/** A record omits the step's output if the output would make it too large for a request. */
+const RECORD_CHARS_MAX = 2.5 * 1024 * 1024;
+const OUTPUT_CHARS_ALWAYS_KEPT = 128 * 1024;
+
+export interface SavedProgress {
+  records?: StepRecord[];
+  checkpoint?: Checkpoint | null | undefined;
+}
+
+export class Replay {
+  readonly outbox = new Outbox();
+  readonly logs = new Logs();
+  readonly records: Records;
+  readonly failures: Failures;
+  readonly root = new Scope(undefined, { name: ROOT });
+  /** The open operations that are neither waiting nor running other operations. */
+  readonly working = new Set<Scope>();
+  readonly #waiting = new Set<Scope>();
+  /** The scope of each `task.messages` loop that is waiting for a message. */
+  readonly listening: Scope[] = [];
+  /** The open operations in races. */
+  readonly raceScopes = new Map<RaceParticipant, Scope>();
+  /** The open operations that are about to end, sorted by their `order`. */
+  readonly #endingScopes: Scope[] = [];
+  readonly #reachedKeys = new Set<string>();
+  /** The records that were converted from an older library's checkpoint. They are sent before the first new record. */
+  readonly #imported: StepRecord[];
+  /** The scope whose output follows the stream's last `step` part. */
+  #writer = this.root;
+  /** Whether a step has failed since the last `step` part. */
+  #hasFailed = false;
+  /** The keys of the records whose output has been sent since the last `step` part. */
+  readonly #unfinishedRecords = new Set<string>();
+
+  constructor(
+    { records = [], checkpoint }: SavedProgress,
+    readonly attempt: number,
+    readonly now: () => number,
+  ) {
+    this.records = new Records(records, checkpoint?.marks);
+    this.#imported = importEntries(this.records, checkpoint ?? {}, Math.max(attempt - 1, 1), now());
+    this.failures = new Failures(this.records);
+    this.root.isReplaying = this.records.marks.has(ROOT);
+  }
+
+  // Operations
+
+  /** Opens a scope for a new operation. A step without an id gets its key later, from `matchRecord`. */
+  enter(parent: Scope, operation: Operation, isStartDeterministic = true): Scope {
+    const scope = new Scope(parent, operation);
+    const matcher = this.#matcherFor(parent, operation);
+    scope.matchGroup = {
+      matcher,
+      position: matcher.begin(isStartDeterministic, operation.recognition && operation.digest),
+    };
+    scope.startedMs = this.now();
+    scope.began = this.records.lastOrder;
+    this.working.delete(parent);
+    parent.open.add(scope);
+    this.working.add(scope);
+    if (operation.recognition !== "step") this.matchRecord(scope, false);
+    return scope;
+  }
+
+  /** Gives a scope its record key. Returns false if the key depends on whether more steps of the same name start. */
+  matchRecord(scope: Scope, hasWaited: boolean): boolean {
+    const { matchGroup, operation, parent } = scope;
+    if (!matchGroup || !parent || scope.key) return true;
+
+    const { matcher, position } = matchGroup;
+    const { digest = "", recognition, isInterchangeable, variant } = operation;
+    if (operation.isEffect) {
+      scope.key = matcher.keyOfEffect(position, digest, scope.label, hasWaited) ?? "";
+    } else if (recognition === "step") {
+      scope.key = matcher.keyOfStep(position, digest, scope.label, hasWaited, isInterchangeable) ?? "";
+    } else if (recognition === "sleep") {
+      scope.key = matcher.keyByDigestOrPosition(position, digest);
+    } else if (variant !== undefined) {
+      scope.key = matcher.keyByVariant(position, variant);
+    } else {
+      scope.key = matcher.keyByPosition(position);
+    }
+
+    if (!scope.key) return false;
+
+    const { marks } = this.records;
+    parent.isReplaying &&= marks.get(parent.key) !== scope.key;
+    scope.isReplaying = marks.has(scope.key);
+    this.failures.recordStart(scope);
+
+    const record = this.reach(scope.key);
+    if (record) this.#restore(scope, record);
+    if (!parent.open.has(scope)) return true;
+
+    scope.participant = joinRace(parent.participant, operation.kind ?? "call", scope.key, this.records, this.now());
+    if (scope.participant) this.raceScopes.set(scope.participant, scope);
+    return true;
+  }
+
+  /** Returns a key for something that is not a single operation, such as a loop over messages. */
+  nextKey(parent: Scope, name: string): string {
+    const matcher = this.#matcherFor(parent, { name });
+    return matcher.keyByPosition(matcher.begin(true));
+  }
+
+  /** Marks a record as reached by this replay, and returns it. */
+  reach(key: string): StepRecord | undefined {
+    this.#reachedKeys.add(key);
+    return this.records.get(key);
+  }
+
+  hasReached(key: string): boolean {
+    return this.#reachedKeys.has(key);
+  }
+
+  /** Returns the innermost scope that is still open, because work that a step has started may outlive the step. */
+  nearestOpen(scope: Scope | undefined): Scope {
+    return scope?.path.findLast((outer) => outer.parent?.open.has(outer)) ?? this.root;
+  }
+
+  setWait(scope: Scope, wait: Wait | undefined): void {
+    if (!scope.parent?.open.has(scope)) return;
+    scope.wait = wait;
+    if (wait) {
+      this.working.delete(scope);
+      this.#waiting.add(scope);
+    } else {
+      this.#waiting.delete(scope);
+      this.working.add(scope);
+    }
+  }
+
+  /** Whether the handler has operations, and all of them wait. */
+  get isWaiting(): boolean {
+    return this.working.size === 0 && this.#waiting.size > 0;
+  }
+
+  get waits(): Wait[] {
+    return [...this.#waiting].flatMap(({ wait }) => wait ?? []);
+  }
+
+  setOrder(scope: Scope, order: number | undefined): void {
+    if (scope.order !== undefined) this.#endingScopes.splice(this.#indexOfOrder(scope.order), 1);
+    scope.order = order;
+    if (order !== undefined) this.#endingScopes.splice(this.#indexOfOrder(order), 0, scope);
+  }
+
+  /** Operations end in the same order in every attempt, so that those after them begin in the same order. */
+  get nextToLeave(): Scope | undefined {
+    return this.#endingScopes[0];
+  }
+
+  mayLeave(scope: Scope): boolean {
+    return scope.order === undefined || scope === this.nextToLeave;
+  }
+
+  leave(scope: Scope): void {
+    const { parent } = scope;
+    if (!parent?.open.delete(scope)) return;
+
+    parent.lastOrder = scope.order ?? parent.lastOrder;
+    this.setOrder(scope, undefined);
+    this.working.delete(scope);
+    this.#waiting.delete(scope);
+    scope.matchGroup?.matcher.end();
+
+    if (scope.participant) this.raceScopes.delete(scope.participant);
+    scope.participant?.leave(this.now());
+    if (scope.storedEnd !== undefined) {
+      for (const participant of this.raceScopes.keys()) participant.recordOutsideWaitEnd(scope.storedEnd, this.now());
+    }
+
+    if (parent.parent?.open.has(parent)) {
+      if (parent.open.size === 0 && !parent.wait) this.working.add(parent);
+      for (const output of scope.final) append(parent.final, output);
+      for (const output of scope.unfinished) append(parent.unfinished, output);
+    }
+
+    scope.clearOutput();
+    this.failures.recordEnd(scope);
+    this.#writer = this.nearestOpen(this.#writer);
+  }
+
+  /** Ends an operation and all operations inside it, and returns their scopes. Their records are not changed. */
+  abort(scope: Scope): Scope[] {
+    const inner = [...scope.open].flatMap((open) => this.abort(open));
+    scope.isAborted = true;
+    this.leave(scope);
+    return [...inner, scope];
+  }
+
+  /** Abandons a try of a step, and returns the operations that were open in it. */
+  abandonTry(scope: Scope): Scope[] {
+    scope.generation += 1;
+    return [...scope.open].flatMap((open) => this.abort(open));
+  }
+
+  /** Prepares a failed step for its next try. Returns whether the stream has output of the failed try. */
+  restart(scope: Scope, error: unknown): boolean {
+    const hasUnfinished = scope.unfinished.length > 0;
+    this.failures.prepareRetry(error, scope);
+    this.#hasFailed ||= hasUnfinished;
+    this.#stopWriting(scope);
+    scope.matcher.clear();
+    scope.clearOutput();
+    scope.isReplaying = this.records.marks.has(scope.key);
+    scope.hasDropped = false;
+    scope.lastOrder = 0;
+    return hasUnfinished;
+  }
+
+  // Output
+
+  /** Whether what a scope writes is sent at once, and not held because of parallel branches. */
+  maySend(scope: Scope): boolean {
+    return this.#writer === scope || scope.path.every(({ open, buffered }) => open.size <= 1 && buffered.length === 0);
+  }
+
+  write(scope: Scope, output: Output): void {
+    this.failures.recordWrite(scope);
+    if (scope.isReplaying) {
+      scope.hasDropped = true;
+      if (scope.parent) append(scope.final, output);
+    } else if (scope.open.size > 0) {
+      throw new Fatal(
+        "the handler wrote output outside a step while parallel branches were running (for example, in " +
+          "Promise.all()). A replay might produce that output in a different order, so move the write into a " +
+          "step",
+      );
+    } else if (this.maySend(scope)) {
+      this.#writer = scope;
+      this.outbox.add(output);
+      if (scope.parent) append(scope.unfinished, output);
+    } else {
+      append(scope.buffered, output);
+    }
+  }
+
+  /**
+   * Restores a scope's output from its finished record. Returns true if that output is missing from the stream and has
+   * to be committed.
+   */
+  restoreOutput(scope: Scope, { output = [], marks, status, attempt, state, key }: StepRecord): boolean {
+    let finalCount = state?.final ?? 0;
+    if (marks) finalCount = output.length;
+    else if (attempt === 0) finalCount = 0;
+
+    scope.final = output.slice(0, finalCount);
+    if (finalCount === output.length) return false;
+    if (status === "completed") {
+      scope.buffered = [...output];
+      return true;
+    }
+
+    scope.isReplaying = false;
+    for (const item of output.slice(finalCount)) this.write(scope, item);
+    this.#unfinishedRecords.add(key);
+    return false;
+  }
+
+  /**
+   * Records that the handler has received a steering message. No `step` part is sent, because a message can arrive in
+   * the middle of other output.
+   */
+  recordMessage(scope: Scope, key: string, id: string, text: string, at?: number): void {
+    const output = [{ type: "message" as const, id, text }];
+    const fields = {
+      kind: "message",
+      name: "",
+      status: "completed",
+      output,
+      result: text,
+      state: { message: id, ...(at !== undefined && { at }) },
+    } as const;
+
+    this.sendMessagePart(this.put(scope, key, { ...fields, ended_ms: this.now() }));
+  }
+
+  /** Sends a message's part, unless the stream already has it. */
+  sendMessagePart({ key, marks, output = [] }: StepRecord): void {
+    if (marks || this.#unfinishedRecords.has(key)) return;
+    for (const part of output) this.outbox.add(part);
+    if (output.length > 0) this.#unfinishedRecords.add(key);
+  }
+
+  // Records
+
+  /** Changes a scope's record, which is sent with the next commit. */
+  record(scope: Scope, changes: RecordChanges): StepRecord {
+    const { operation, matchGroup, parent = this.root } = scope;
+    const { kind = "step", digest, recognition, variant } = operation;
+    const matcherState = recognition === "step" && digest ? matchGroup?.matcher.state(digest) : undefined;
+
+    const fields = {
+      kind,
+      name: scope.label,
+      digest,
+      tries: scope.tries,
+      started_ms: scope.startedMs,
+      began: scope.began,
+    };
+
+    const cleared = { ended_ms: undefined, order: undefined, output: undefined, result: undefined };
+    const state = { ...scope.state, ...matcherState, ...(variant !== undefined && { variant }), ...changes.state };
+    scope.isRecorded = true;
+    return this.put(parent, scope.key, { ...fields, ...cleared, ...changes, state });
+  }
+
+  /**
+   * Updates a record directly inside a scope. The enclosing steps are recorded too, so that a replay can match them.
+   */
+  put(parent: Scope, key: string, changes: RecordChanges): StepRecord {
+    if (parent.parent && !parent.isRecorded) this.record(parent, { status: "running" });
+    const times = this.records.get(key) ? {} : { tries: 1, started_ms: this.now(), began: this.records.lastOrder };
+    return this.records.put(key, { ...times, attempt: this.attempt, ...changes }, parent.key);
+  }
+
+  /** Returns the end time and the next `order`, for an operation that ends now. */
+  endFields(): { ended_ms: number; order: number } {
+    this.records.lastOrder += 1;
+    return { ended_ms: this.now(), order: this.records.lastOrder };
+  }
+
+  /** Records an operation's end, and its output for a retry. */
+  finish(scope: Scope, changes: RecordChanges): StepRecord {
+    const { kind } = scope.operation;
+    const all: Output[] = [];
+    for (const output of [...scope.final, ...scope.unfinished, ...scope.buffered]) append(all, output);
+    const chars = all.length > 0 ? JSON.stringify(all).length : 0;
+    const fits = chars <= OUTPUT_CHARS_ALWAYS_KEPT || chars + JSON.stringify(changes).length <= RECORD_CHARS_MAX;
+
+    // A race always replays its winner, which has the output.
+    const output = all.length > 0 && fits && kind !== "race" ? all : undefined;
+    const state = { ...changes.state, ...(!fits && { output_omitted: true }) };
+    if (scope.participant?.parent) state.at = scope.participant.finish(this.now());
+
+    const record = this.record(scope, { ...changes, ...this.endFields(), output, state });
+    this.setOrder(scope, record.order);
+    return record;
+  }
+
+  /**
+   * Records an operation's failure as caught. If the handler handles the error and continues, a replay must take the
+   * same path.
+   */
+  recordFailure(scope: Scope, error: unknown, changes?: RecordChanges): void {
+    if (changes) {
+      const finalCount = scope.final.length;
+      const { unfinished } = scope;
+      scope.hasDiscarded = scope.buffered.length > 0;
+      scope.buffered = [];
+      const { output } = this.finish(scope, { ...changes, status: "caught" });
+
+      // The parts are not merged, so that a replay can tell which of them are not final and write those again.
+      const parts = output && [...scope.final, ...unfinished];
+      const { state, marks: earlier } = this.records.get(scope.key) ?? {};
+
+      // Starting to wait for an event has made earlier output final. A replay learns that only from the record's marks.
+      const eventMarks = scope.operation.kind === "event" ? earlier : undefined;
+      const marks = eventMarks ?? (unfinished.length > 0 ? undefined : this.records.marksOf([]));
+      this.records.put(scope.key, { output: parts, marks, state: { ...state, final: finalCount } });
+      if (unfinished.length > 0) this.#unfinishedRecords.add(scope.key);
+    }
+
+    this.failures.add(scope, error);
+    this.#hasFailed ||= scope.operation.kind !== "call";
+    this.#stopWriting(scope);
+  }
+
+  /**
+   * Whether a scope can commit now. It cannot while another branch has unfinished output, which a `step` part would
+   * make final.
+   */
+  mayCommit(scope: Scope): boolean {
+    return scope.path.includes(this.#writer);
+  }
+
+  /** Sends the pending records with a `step` part, after the held output. `keys` are the records that the scope has written. */
+  commit(scope: Scope, keys: string[]): number {
+    const isSilent = scope.final.length + scope.unfinished.length + scope.buffered.length === 0;
+    const isStep =
+      scope.operation.kind === "step" || scope.operation.kind === "branch" || scope.operation.kind === "race";
+
+    // The current try may be about to fail. The next try must be able to retract the failed step's output, so no `step`
+    // part is sent.
+    if (this.#hasFailed && isSilent && isStep) return this.save();
+
+    for (const outer of scope.path) {
+      for (const output of outer.buffered) this.outbox.add(output);
+      for (const output of [...outer.unfinished, ...outer.buffered]) append(outer.final, output);
+      outer.unfinished = [];
+      outer.buffered = [];
+      if (outer.parent && !outer.parent.isReplaying && !outer.parent.hasDiscarded) {
+        this.records.marks.set(outer.parent.key, outer.key);
+      }
+    }
+
+    const enclosingKeys = scope.path.slice(0, -1).map(({ key }) => key);
+    for (const key of this.#unfinishedRecords) this.records.put(key, { marks: this.records.marksOf([]) });
+    for (const key of keys) this.records.put(key, { marks: this.records.marksOf(enclosingKeys) });
+
+    this.#unfinishedRecords.clear();
+    this.#hasFailed = false;
+    this.#writer = this.root;
+    return this.#send(true);
+  }
+
+  /** Sends the pending records, and makes no output final. */
+  save(charged?: string): number {
+    return this.#send(false, charged);
+  }
+
+  /** Marks all open records inside a record as withdrawn. The server then cancels their questions and child tasks. */
+  withdrawInside(key: string): void {
+    for (const record of this.records.inside(key).filter(isOpen)) {
+      this.records.put(record.key, { status: "withdrawn", ended_ms: this.now() });
+      this.withdrawInside(record.key);
+    }
+  }
+
+  // Divergence
+
+  /** Flags the records directly inside a scope that the replay has not reached, and returns them. */
+  flagUnreached(scope: Scope): StepRecord[] {
+    const isUnreached = (record: StepRecord): boolean =>
+      !this.#reachedKeys.has(record.key) &&
+      !record.left_behind &&
+      !record.key.startsWith(STARTED_CHILD_PREFIX) &&
+      record.kind !== "message" &&
+      (isFinished(record) || record.status === "waiting");
+
+    return this.records
+      .inside(scope.key)
+      .filter(isUnreached)
+      .map(({ key }) => this.records.put(key, { left_behind: true }));
+  }
+
+  /**
+   * Throws if a scope ends before it has reached its mark, because it has then dropped output that the stream does not
+   * have.
+   */
+  checkOutput(scope: Scope): void {
+    this.#checkEffects(scope);
+    if (scope.hasDropped) this.#checkMark(scope);
+  }
+
+  /**
+   * Throws if the handler waits for something new before it has reached its mark. Every replay would stop at the same
+   * point.
+   */
+  checkWaits(): void {
+    for (const outer of new Set([...this.#waiting].flatMap(({ path }) => path))) this.#checkEffects(outer);
+    for (const { wait, isRestored, path } of this.#waiting) {
+      if (!isRestored && !wait?.isBackoff) path.forEach((outer) => this.#checkMark(outer));
+    }
+  }
+
+  #checkEffects(scope: Scope): void {
+    for (const matcher of scope.matcher.values()) matcher.checkEffects();
+  }
+
+  #checkMark({ isReplaying, key }: Scope): void {
+    if (!isReplaying) return;
+    const mark = this.records.marks.get(key);
+    throw new ReplayDiverged(
+      `the replay did not reach ${mark}, which an earlier attempt reached. The handler took a different ` +
+        "path this time. If the path depends on a changing value, such as the time or a model's response, " +
+        "move the code that computes the value into a step",
+    );
+  }
+
+  #matcherFor(parent: Scope, { name, formerName }: Operation): RecordMatcher {
+    const hasRecords = (name: string): boolean => this.records.withKeyPrefix(`${parent.key}/${name}`).length > 0;
+    let matcher = parent.matcher.get(name);
+    if (!matcher) {
+      const keyPrefix = `${parent.key}/${formerName && hasRecords(formerName) && !hasRecords(name) ? formerName : name}`;
+      matcher = new RecordMatcher(keyPrefix, this.records.withKeyPrefix(keyPrefix));
+      parent.matcher.set(name, matcher);
+    }
+    return matcher;
+  }
+
+  #restore(scope: Scope, record: StepRecord): void {
+    const { status, state = {}, tries = 0 } = record;
+    const continuesRecord =
+      isFinished(record) || status === "waiting" || (status === "failed" && record.kind === "call");
+
+    scope.isRestored = true;
+    scope.isRecorded = continuesRecord;
+    scope.tries = continuesRecord ? tries : tries + 1;
+    if (status !== "pending") scope.began = record.began ?? 0;
+    if (continuesRecord) scope.startedMs = record.started_ms ?? 0;
+    if (continuesRecord) this.setOrder(scope, record.order);
+
+    const formerIds = [...(state.former_ids ?? []), ...(!continuesRecord && record.question ? [record.question] : [])];
+    if (formerIds.length > 0) scope.state.former_ids = formerIds;
+    if (state.idempotency_key) scope.state.idempotency_key = state.idempotency_key;
+    if (state.failures && isOpen(record)) scope.state.failures = state.failures;
+  }
+
+  #stopWriting(scope: Scope): void {
+    if (this.#writer === scope) this.#writer = this.nearestOpen(scope.parent);
+  }
+
+  #indexOfOrder(order: number): number {
+    let low = 0;
+    let high = this.#endingScopes.length;
+    while (low < high) {
+      const middle = (low + high) >> 1;
+      if (Number(this.#endingScopes[middle]?.order) < order) low = middle + 1;
+      else high = middle;
+    }
+    return low;
+  }
+
+  #send(isStep: boolean, charged?: string): number {
+    for (const record of this.#imported.splice(0)) this.outbox.addCommit(false, [record]);
+    return this.outbox.addCommit(isStep, this.records.takePending(), this.logs.take(), charged);
+  }
+}

@@ -1,0 +1,124 @@
+// A scope is the in-memory state of the handler, or of one of its operations, while it runs. Scopes form a tree.
+
+import type { RaceParticipant } from "./race-order.js";
+import type { RecordMatcher } from "./record-matching.js";
+import type { Output } from "./outbox.js";
+import type { RecordKind, RecordState } from "./records.js";
+
+/** Describes what an operation waits for. If no field is set, the operation waits for its child task to be created. */
+export interface Wait {
+  question?: string;
+  /** The name of an event. */
+  event?: string;
+  children?: Iterable<string>;
+  until?: number;
+  isBackoff?: boolean;
+  /** The operation is left to the next worker, because this one is draining. */
+  isHandover?: boolean;
+  /** Whether a call is relaying the output of a running child, so that its task should not be parked. */
+  keepsSlot?: () => boolean;
+  /** The stream has output of a failed try, which only a new attempt can retract. */
+  needsNewAttempt?: boolean;
+}
+
+export interface Operation {
+  /** The last segment of the operation's key, without the number. */
+  name: string;
+  /** What `name` was in an earlier version of the handler. */
+  formerName?: string | undefined;
+  /** An operation without a kind has no record of its own. */
+  kind?: RecordKind;
+  /** The name that people see. */
+  label?: string;
+  digest?: string;
+  /** How the operation is matched to a record. By default, operations of the same name match by position. */
+  recognition?: "step" | "sleep";
+  /** True if the digest fully identifies the operation, so that operations with equal digests may swap records. */
+  isInterchangeable?: boolean;
+  /** True for a step that pays or sends something. */
+  isEffect?: boolean | undefined;
+  /** Distinguishes calls to the same agent id, whose keys omit the capability and the agreement. */
+  variant?: string | undefined;
+}
+
+/** The reports of usage in one try of a scope. */
+export interface UsageReports {
+  generation: number;
+  hasAcquired: boolean;
+  /** The scope's `lastOrder` at the newest report. `counts` has how often each report was made since then. */
+  lastOrder?: number;
+  counts: Map<string, number>;
+}
+
+export class Scope {
+  /** The key of the operation's record. It is empty until a step has been matched to a record. */
+  key = "";
+  /** The scopes from the handler down to this one. */
+  readonly path: Scope[];
+  /** The open operations directly inside this scope. */
+  readonly open = new Set<Scope>();
+  /** A record matcher for each name of an operation that has started directly inside this scope. */
+  readonly matcher = new Map<string, RecordMatcher>();
+  /** The matcher for this operation's name, and the operation's position among those with that name. */
+  matchGroup: { matcher: RecordMatcher; position: number } | undefined;
+
+  // While `isReplaying` is true, the stream already has what the scope writes, so its output is dropped.
+  isReplaying = false;
+  hasDropped = false;
+  /**
+   * True if the scope failed with unsent output. Its replay position then stays fixed, even if an inner operation
+   * commits later.
+   */
+  hasDiscarded = false;
+  /** The output that a `step` part has made final. */
+  final: Output[] = [];
+  /** The output that has been sent since the last `step` part. A new attempt retracts it. */
+  unfinished: Output[] = [];
+  /** The output that is buffered until the scope ends, because parallel branches are running. */
+  buffered: Output[] = [];
+
+  wait: Wait | undefined;
+  /** Set if the operation is a race or is inside a race. */
+  participant: RaceParticipant | undefined;
+  /** For a wait outside races that a replay has resumed, the time at which the server stored its outcome. */
+  storedEnd: number | undefined;
+  /** The operation's position in the order in which operations have ended. */
+  order: number | undefined;
+  /** The `order` of the last operation that ended directly inside this scope. */
+  lastOrder = 0;
+  /** Whether an earlier attempt has recorded the operation. */
+  isRestored = false;
+  /** Whether the operation's current try has a record. */
+  isRecorded = false;
+  /** Whether the current try has called its function. */
+  isExecuting = false;
+  /** True if the operation has lost its race or timed out. Anything that it still does is ignored. */
+  isAborted = false;
+  /** Increases when a try of the step is abandoned, so that calls from that try's function can be recognised. */
+  generation = 0;
+
+  reports: UsageReports | undefined;
+
+  tries = 1;
+  startedMs = 0;
+  began = 0;
+  /** The part of its record's state that outlasts a try. */
+  state: RecordState = {};
+
+  constructor(
+    readonly parent: Scope | undefined,
+    readonly operation: Operation,
+  ) {
+    this.path = [...(parent?.path ?? []), this];
+  }
+
+  get label(): string {
+    return this.operation.label ?? "";
+  }
+
+  clearOutput(): void {
+    this.final = [];
+    this.unfinished = [];
+    this.buffered = [];
+  }
+}

@@ -1,0 +1,352 @@
+// Receives the tasks of one capability on one connection, and runs an attempt (one run of the handler) for each.
+
+import { setTimeout as sleep } from "node:timers/promises";
+import type { Api } from "../../client/http/api.js";
+import { MusterError } from "../../client/errors.js";
+import type { WorkerPart } from "../../client/tasks/parts.js";
+import type { Accepted, Parsed, Schema } from "../../client/typed/schema.js";
+import { checkOutput, decodeInput, type TaskType } from "../../client/typed/task-type.js";
+import { type Fields, isFields, type Json, type TaskView } from "../../client/values.js";
+import { Attempt } from "../attempt/attempt.js";
+import { Channel, type ChannelListener, SILENCE_MS } from "./channel.js";
+import { checkedJson } from "../replay/encoding.js";
+import { type Middleware, withMiddleware } from "./middleware.js";
+import { Notifier } from "../notifier.js";
+import { recipientTaskId, type AgentEvent } from "../attempt/outcomes.js";
+import type { Signer } from "../deals/signing.js";
+import { reasonOfRevocation } from "../attempt/stop-reason.js";
+import { supervise } from "../attempt/supervisor.js";
+import { attemptOf, outputOf, createWorkerTask, type WorkerTask } from "../task.js";
+import { type Action, type Claim, sendByRest, type Transport } from "../attempt/transport.js";
+import type { InterruptedHandlers } from "./interrupted-handlers.js";
+import type { Watchdog } from "./watchdog.js";
+
+/**
+ * Larger messages go by REST. An oversized message would close the socket for all tasks, but REST rejects only that
+ * request.
+ */
+const FRAME_BYTES_MAX = 256 * 1024;
+/**
+ * After this many disconnects, a message goes by REST, which returns a proper error. The message itself may be what
+ * closes the socket, for example if its JSON is nested too deeply.
+ */
+const DISCONNECTS_MAX = 2;
+/** The interval for renewing claims. It is well below the shortest `quiet_ms` that a task may have. */
+const RENEW_MS = 3_000;
+const UPGRADE_POLL_MS = 2_000;
+/** How long a stopping worker waits for a reply from a server that may have stopped too. */
+const SHUTDOWN_REPLY_MS = 1_000;
+const STICKY_MS = 30_000;
+
+/**
+ * A function that processes a task. The return value becomes the result of the task. If the function is a generator,
+ * each yielded value is written to the task's stream.
+ */
+export type Handler<Input = Json> = (task: WorkerTask<Input>) => unknown;
+
+/**
+ * The return type of a handler that has an output schema. The handler can return its result directly, as a promise, or
+ * from a generator.
+ */
+type Returning<Output> =
+  Output | PromiseLike<Output> | Generator<string | WorkerPart, Output> | AsyncGenerator<string | WorkerPart, Output>;
+
+/**
+ * A handler that has input and output schemas. Its second argument is the parsed input. `task.input` still contains the
+ * original input.
+ */
+export type TypedHandler<In extends Schema, Out extends Schema> = (
+  task: WorkerTask<unknown>,
+  input: Parsed<In>,
+) => Returning<Accepted<Out>>;
+
+/** The options that control how a worker runs a handler. */
+export interface HandlerOptions {
+  /**
+   * The maximum number of tasks that this handler runs at the same time in one worker. Further tasks wait in the queue.
+   * The default is 10.
+   */
+  slots?: number;
+  /**
+   * The version of the handler. Increase the version when your new code cannot replay existing tasks. For example, once
+   * a task has recorded a step on version 1, the task resumes only on version 1 handlers. To let version 2 resume the
+   * task too, give the new handler the option `continues: [1]`.
+   */
+  version?: number;
+  /**
+   * Lets this handler resume tasks that were started by the listed versions of the handler. For example, a handler with
+   * `{ version: 2, continues: [1] }` also continues tasks that started on version 1.
+   */
+  continues?: number[];
+  /** The time limit for each attempt. An attempt that takes longer fails with `TimedOut` and counts as a failed try. */
+  timeoutMs?: number;
+  /**
+   * Set this option if the handler relies on local data, such as files. A parked task then resumes on the same worker,
+   * and a conversation's next turn also goes to that worker. If that worker is connected but busy, the task waits for
+   * it. With `sticky: true`, the task waits up to 30 seconds. For a different time limit, pass a number of milliseconds
+   * (at most one hour). Any worker can claim the task after that time, or as soon as the original worker disconnects.
+   * `task.moved` is true if the task runs on a different worker.
+   */
+  sticky?: boolean | number | undefined;
+}
+
+export interface Registration extends HandlerOptions {
+  capability: string;
+  slots: number;
+  handler: Handler;
+  inputSchema?: object | undefined;
+  terms?: { price?: string; handoffs: boolean } | undefined;
+  /** Whether it handles messages, offers or votes. Its `capability` is then a name such as `on:vote`. */
+  isTrigger?: boolean | undefined;
+  /** The worker's own list, not a copy, so that it includes middleware that is added later. */
+  middleware?: readonly Middleware[] | undefined;
+}
+
+/** The objects that all consumers of one worker share. */
+export interface WorkerContext {
+  api: Api;
+  agent: string;
+  name: string;
+  signer: Signer;
+  watchdog: Watchdog;
+  unwinding: InterruptedHandlers;
+  onReadinessChange: () => void;
+}
+
+/** Writes the items that a handler yields to the stream, and returns the handler's result as JSON. */
+async function collectOutput(result: unknown, task: WorkerTask): Promise<unknown> {
+  const write = (item: unknown): Promise<void> =>
+    isFields(item) ? task.part(item as WorkerPart) : task.write(item as string);
+  return checkedJson("the handler's result", await outputOf(result, task.signal, write));
+}
+
+/** Wraps a typed handler, so that its input is parsed and its output is checked against the schemas. */
+export function withType(handler: (task: WorkerTask, input: unknown) => unknown, type: TaskType): Handler {
+  return async (task) => {
+    const output = await collectOutput(await handler(task, await decodeInput(type, task.input)), task);
+    await checkOutput(type, output);
+    return output;
+  };
+}
+
+export class Consumer implements Transport, ChannelListener {
+  readonly channel: Channel;
+  readonly api: Api;
+  readonly signer: Signer;
+  readonly containsUncaught = true;
+  readonly #registration: Registration;
+  readonly #context: WorkerContext;
+  readonly #attempts = new Set<Attempt>();
+  /** The attempts that have a slot. The others wait for an interrupted handler to unwind. */
+  readonly #startedAttempts = new Set<Attempt>();
+  /** The newest attempt at each task. */
+  readonly #attemptsByTaskId = new Map<string | undefined, Attempt>();
+  readonly #changed = new Notifier();
+  #slots: number;
+  #serverSupportsRecords = false;
+
+  constructor(context: WorkerContext, registration: Registration) {
+    this.api = context.api;
+    this.signer = context.signer;
+    this.channel = new Channel(context.api, context.agent, this);
+    this.#registration = registration;
+    this.#context = context;
+    this.#slots = registration.slots;
+  }
+
+  get claimedTasks(): TaskView[] {
+    return [...this.#attempts].map(({ task }) => task);
+  }
+
+  get needsSlot(): boolean {
+    return this.#attempts.size >= this.#slots;
+  }
+
+  async run(): Promise<void> {
+    const renewTimer = setInterval(() => {
+      for (const attempt of this.#attempts) attempt.reportProgress();
+      const dueForRenewal = [...this.#attempts].filter(
+        ({ sentAt }) => this.channel.isReady && sentAt + RENEW_MS < performance.now(),
+      );
+
+      void Promise.allSettled(dueForRenewal.map((attempt) => attempt.send("renew")));
+    }, RENEW_MS);
+
+    try {
+      await this.channel.run();
+    } finally {
+      clearInterval(renewTimer);
+    }
+  }
+
+  /** Disconnects, and interrupts the handlers that are left. */
+  close(): void {
+    this.channel.close();
+    for (const attempt of this.#attempts) attempt.interrupt("lost", { isLost: true });
+  }
+
+  /** Stops taking tasks, and resolves when all claimed tasks have ended or been released. */
+  async drain(): Promise<void> {
+    this.#slots = 0;
+    for (const attempt of this.#attempts) {
+      attempt.isDraining = true;
+      if (!this.#startedAttempts.has(attempt)) attempt.interrupt("shutdown");
+    }
+
+    if (this.#attempts.size === 0 && !this.channel.isReady) return;
+
+    await this.#closeSlots();
+    // The server may already have sent another assignment.
+    await sleep(200);
+    await this.#changed.until(() => this.#attempts.size === 0);
+    await this.#closeSlots({ holding: [] });
+  }
+
+  async #closeSlots(fields: Fields = {}): Promise<void> {
+    const ready = JSON.stringify({ slots: 0, name: this.#context.name, ...fields });
+    await Promise.race([this.channel.push("work.ready", ready), sleep(SHUTDOWN_REPLY_MS, undefined, { ref: false })]);
+  }
+
+  releaseAll(): void {
+    for (const attempt of this.#attempts) attempt.interrupt("shutdown");
+  }
+
+  async send(action: Action, payload: Fields): Promise<unknown> {
+    const encoded = JSON.stringify(payload);
+    const fits = Buffer.byteLength(encoded) <= FRAME_BYTES_MAX;
+    if (fits) {
+      const reply = await this.channel.push(`task.${action}`, encoded, DISCONNECTS_MAX);
+      if (reply) return reply;
+    }
+    return sendByRest(this.api, action, payload);
+  }
+
+  protected attemptAt(task: string): Attempt | undefined {
+    return this.#attemptsByTaskId.get(task);
+  }
+
+  reportFailure({ claim }: Attempt, error: unknown): void {
+    console.error(`task ${claim.task_id} failed in attempt ${claim.attempt}:`, error);
+  }
+
+  onReadinessChange(): void {
+    this.#context.onReadinessChange();
+  }
+
+  async onJoin(): Promise<void> {
+    await this.#awaitUpgrade();
+    const claimedAttempts = [...this.#attempts];
+    const { capability, version, continues, sticky } = this.#registration;
+    const stickyMs = sticky === true ? STICKY_MS : Math.ceil(sticky || 0);
+
+    const ready = {
+      slots: this.#slots,
+      name: this.#context.name,
+      sticky_ms: this.#slots > 0 && stickyMs > 0 ? stickyMs : undefined,
+      silence_ms: SILENCE_MS,
+      capabilities: [capability],
+      records: { version, continues },
+      holding: claimedAttempts.map(({ claim }) => claim),
+    };
+
+    const reply = await this.channel.pushOnce("work.ready", JSON.stringify(ready));
+    const { lost, reasons } = reply as { lost: string[]; reasons?: Fields };
+    for (const attempt of claimedAttempts) {
+      attempt.outcomes.signalMessages();
+      attempt.outcomes.signalEvents();
+      attempt.outcomes.refreshSoon();
+      if (lost.includes(attempt.task.id)) {
+        attempt.interrupt(reasonOfRevocation(reasons?.[attempt.task.id]), { isLost: true });
+      }
+    }
+  }
+
+  onEvent(event: string, payload: AgentEvent & Partial<Claim> & { reason?: string }): void {
+    this.#attemptsByTaskId.get(recipientTaskId(event, payload))?.onEvent(event, payload);
+
+    const revokes = event === "task.revoked" || event === "task.assigned";
+    const earlierAttempt = revokes ? this.#attemptsByTaskId.get(payload.task_id ?? payload.task?.id) : undefined;
+    if (earlierAttempt && Number(earlierAttempt.claim.attempt) <= Number(payload.attempt)) {
+      earlierAttempt.interrupt(reasonOfRevocation(payload.reason), { isLost: true });
+      this.#attempts.delete(earlierAttempt);
+    }
+
+    if (event === "task.assigned") void this.#runAttempt(new Attempt(this, payload as Claim));
+  }
+
+  /**
+   * Waits until the server supports step records. An older node would silently drop them, so the worker checks this
+   * before it takes any task.
+   */
+  async #awaitUpgrade(): Promise<void> {
+    for (let checks = 0; !this.#serverSupportsRecords; checks += 1) {
+      if (checks === 1) {
+        console.warn(
+          "Waiting until all nodes of Muster are upgraded. This library needs step records, which older nodes do " +
+            "not support.",
+        );
+      }
+
+      if (checks > 0) await sleep(UPGRADE_POLL_MS);
+      try {
+        this.#serverSupportsRecords =
+          (await this.channel.pushOnce("work.ready", '{"slots":0,"records":{}}')).records === true;
+      } catch (error) {
+        if (!(error instanceof MusterError && error.code === "upgrade_pending")) throw error;
+      }
+    }
+  }
+
+  /** The server refills a slot as soon as a claim ends, although its handler may still be cleaning up. */
+  #mayStart(attempt: Attempt): boolean {
+    const { unwinding } = this.#context;
+    if (unwinding.isEmpty || attempt.hasEnded) return true;
+    const usedSlots = unwinding.countOf(this) + [...this.#startedAttempts].filter(({ hasEnded }) => !hasEnded).length;
+    return usedSlots < this.#registration.slots && !unwinding.conflictsWith(attempt);
+  }
+
+  async #runAttempt(attempt: Attempt): Promise<void> {
+    const { watchdog, unwinding } = this.#context;
+    const { timeoutMs } = this.#registration;
+
+    this.#attempts.add(attempt);
+    this.#attemptsByTaskId.set(attempt.task.id, attempt);
+    const unwatch = watchdog.watch(attempt.claim);
+    attempt.signal.addEventListener("abort", () => void unwinding.add(attempt), { once: true });
+    if (this.#slots === 0) attempt.interrupt("shutdown");
+
+    const handler = (): Promise<unknown> => {
+      if (timeoutMs !== undefined) watchdog.startTimeout(attempt.claim, timeoutMs);
+      return callHandler(this.#registration, createWorkerTask(attempt));
+    };
+
+    try {
+      // All claims that arrived together must reach the watchdog before a handler starts, because it may block the
+      // event loop.
+      await Promise.resolve();
+      // If the event loop was blocked, this assignment may be stale, and another worker may have the task by now.
+      if (watchdog.wasBlocked) await attempt.send("renew");
+      while (!this.#mayStart(attempt)) await unwinding.changed.wait();
+      this.#startedAttempts.add(attempt);
+      await supervise(attempt, handler, timeoutMs);
+    } catch (error) {
+      console.error(`task ${attempt.task.id}: cannot tell the server that the attempt has ended:`, error);
+    }
+
+    unwatch();
+    if (this.#attemptsByTaskId.get(attempt.task.id) === attempt) this.#attemptsByTaskId.delete(attempt.task.id);
+    this.#attempts.delete(attempt);
+    this.#startedAttempts.delete(attempt);
+    this.#changed.notify();
+    unwinding.changed.notify();
+  }
+}
+
+export function callHandler({ handler, capability, middleware }: Registration, task: WorkerTask): Promise<unknown> {
+  const run = async (): Promise<unknown> => collectOutput(await handler(task), task);
+  if (!middleware?.length) return run();
+  const attempt = attemptOf(task);
+  attempt.wrapStep = (name, work) => withMiddleware(attempt, middleware, { kind: "step", name, task }, work);
+  const result = withMiddleware(attempt, middleware, { kind: "handler", name: capability, task }, run);
+  return result.then((output) => checkedJson("a middleware's result", output));
+}

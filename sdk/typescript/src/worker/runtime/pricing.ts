@@ -1,0 +1,98 @@
+// Adds pricing to a capability's registration, and declares a worker's handlers to the server.
+
+import { toDecimal, toMicros } from "../../client/agents/amounts.js";
+import type { Api } from "../../client/http/api.js";
+import { MusterError } from "../../client/errors.js";
+import type { Amount } from "../../client/tasks/options.js";
+import type { Fields } from "../../client/values.js";
+import { requirePrice } from "../deals/charges.js";
+import type { Handler, HandlerOptions, Registration } from "./consumer.js";
+import { attemptOf } from "../task.js";
+import { bargain, ON_OFFER_FOR } from "./triggers.js";
+
+const BARGAINING_SLOTS = 10;
+
+/** The options of `worker.task`, including the pricing options. */
+export interface CapabilityOptions extends HandlerOptions {
+  /**
+   * In the marketplace: the price that this handler charges for each task. The buyer must put this amount in escrow, or
+   * negotiate a deal first. Otherwise, the handler does not accept the task.
+   */
+  price?: Amount | undefined;
+  /**
+   * In the marketplace: the lowest price that the worker accepts in a negotiation. The worker negotiates automatically,
+   * starting from the amount in the `price` option. The worker needs a signing key to sign its offers.
+   */
+  floor?: Amount | undefined;
+  /**
+   * In the marketplace: another agent can offer this agent a task by sending a `task_handoff` message. If this option
+   * is true, the worker automatically accepts every such offer for this capability, and runs it as an ordinary task.
+   */
+  handoffs?: boolean | undefined;
+}
+
+/**
+ * Returns a handler's name as the server compares it. Capabilities ignore case, but message types do not.
+ * @internal
+ */
+export function canonicalName(name: string): string {
+  if (name.startsWith(ON_OFFER_FOR)) return ON_OFFER_FOR + canonicalName(name.slice(ON_OFFER_FOR.length));
+  return name.startsWith("on:") ? name : name.trim().toLowerCase();
+}
+
+/**
+ * Returns the capability's registration, and with a `floor` also the one that answers its offers.
+ * @internal
+ */
+export function withPricing(plain: Registration, options: CapabilityOptions): Registration[] {
+  const { capability } = plain;
+  const price = toMicros(options.price ?? 0, "`price`");
+  const floor = options.floor === undefined ? undefined : toMicros(options.floor, "`floor`");
+  if (floor !== undefined && (price === 0n || floor > price)) {
+    throw new RangeError("`floor` requires a positive `price`, and must not be higher than `price`");
+  }
+
+  if (price === 0n) return [options.handoffs ? { ...plain, terms: { handoffs: true } } : plain];
+
+  const handler: Handler = (task) => {
+    requirePrice(attemptOf(task), price);
+    return plain.handler(task);
+  };
+  const priced = { ...plain, handler, terms: { price: toDecimal(price), handoffs: Boolean(options.handoffs) } };
+
+  if (floor === undefined) return [priced];
+  const offerHandler: Handler = (task) => bargain(attemptOf(task), capability, price, floor);
+  return [
+    priced,
+    { capability: ON_OFFER_FOR + capability, slots: BARGAINING_SLOTS, handler: offerHandler, isTrigger: true },
+  ];
+}
+
+/**
+ * Returns the agent's id.
+ * @internal
+ */
+export async function declareHandlers(api: Api, registrations: Registration[]): Promise<string> {
+  const served = registrations.filter(({ isTrigger }) => !isTrigger);
+  // Null removes the pricing or the schema that an earlier deployment has declared.
+  const handlers = new Map<string, Fields | null>();
+  for (const { capability } of served) handlers.set(canonicalName(ON_OFFER_FOR + capability), null);
+
+  for (const { capability, isTrigger, terms = null } of registrations) {
+    handlers.set(canonicalName(capability), isTrigger ? {} : terms);
+  }
+
+  const agent = await api.request<{ id: string; handlers?: Fields }>("PUT", "/api/v1/agents/me", {
+    add_capabilities: served.map(({ capability }) => capability),
+    input_schemas: Object.fromEntries(served.map(({ capability, inputSchema = null }) => [capability, inputSchema])),
+    handlers: Object.fromEntries(handlers),
+  });
+
+  const [ignored] = [...handlers].find(([name, terms]) => terms && !agent.handlers?.[name]) ?? [];
+  if (ignored === undefined) return agent.id;
+  throw new MusterError(
+    `the server at ${api.url} is too old for the handler '${ignored}': upgrade the server to use \`price\`, \`floor\`, ` +
+      "`handoffs` or `worker.on`.",
+    "server_too_old",
+  );
+}

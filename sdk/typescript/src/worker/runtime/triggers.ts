@@ -1,0 +1,106 @@
+// Wraps the `worker.on` handlers for votes and price offers, and turns their results into ballots and signed responses.
+// Each offer runs as its own task, which responds at most once.
+
+import { toDecimal, toMicros } from "../../client/agents/amounts.js";
+import type { Fields } from "../../client/values.js";
+import type { Attempt } from "../attempt/attempt.js";
+import { currentPrice, type Move, sellerMove, type NegotiationState } from "../deals/bargaining.js";
+import { callHandler, type Registration } from "./consumer.js";
+import { checkedAmount } from "../replay/encoding.js";
+import { makeMove, type Negotiation, readIfAtRound, negotiationState } from "../deals/negotiation-moves.js";
+import { requestStep } from "../operations/steps.js";
+import { attemptOf, createWorkerTask } from "../task.js";
+import { castBallot } from "../deals/votes.js";
+
+export const ON_OFFER_FOR = "on:offer:";
+
+/** The input of a handler for `"offer"`. Amounts are decimal strings. */
+export interface OfferInput {
+  negotiation_id: string;
+  /** The number of this offer in the negotiation, starting at 1. The offers of both parties are counted. */
+  round: number;
+  /** The amount that the buyer offered. */
+  amount: string;
+  /**
+   * The price that the buyer will pay if you accept. The price is halfway between the buyer's offer and your latest
+   * offer. For example, if you asked for 10 and the buyer offers 6, the price is 8. If you have not made an offer yet,
+   * `price` equals `amount`.
+   */
+  price: string;
+  terms: Fields;
+}
+
+type OfferTaskInput = Omit<OfferInput, "price"> & { is_for_capability: boolean };
+
+function readIfCurrent({ api, task }: Attempt): Promise<Negotiation | undefined> {
+  const { negotiation_id, round } = task.input as OfferTaskInput;
+  return readIfAtRound(api, negotiation_id, round);
+}
+
+function respond(attempt: Attempt, choose: (state: NegotiationState) => Move): Promise<void> {
+  return requestStep(attempt, { name: "answer the offer" }, async () => {
+    const negotiation = await readIfCurrent(attempt);
+    if (negotiation) await makeMove(attempt, negotiation, choose(negotiationState(negotiation)));
+  });
+}
+
+/** The built-in handler of a capability with a `floor`. */
+export function bargain(attempt: Attempt, capability: string, price: bigint, floor: bigint): Promise<void> {
+  const { terms, is_for_capability } = attempt.task.input as OfferTaskInput;
+  // Only offers without further terms are negotiated. Signing other terms would promise something that no code has
+  // checked.
+  if (is_for_capability && Object.keys(terms).every((name) => name === "capability")) {
+    return respond(attempt, (state) => sellerMove(state, price, floor));
+  }
+
+  const example = JSON.stringify({ capability });
+  const reason =
+    "this agent negotiates only the price of a new task. The offer's `terms` must contain the capability and " +
+    `nothing else: ${example}`;
+  return respond(attempt, () => ({ kind: "reject", reason }));
+}
+
+function moveOf(decision: unknown, { isBidSigned }: NegotiationState, price: string): Move {
+  // An unsigned offer cannot be accepted, so the seller offers the same price for the buyer to accept.
+  if (decision === true) return isBidSigned ? { kind: "accept" } : { kind: "counter", amount: toMicros(price) };
+  if ((decision ?? false) === false) return { kind: "reject", reason: "the seller has declined the offer" };
+  return { kind: "counter", amount: checkedAmount("the counter-offer that the handler returns", decision) };
+}
+
+/** Lets the application decide, unless the offer is already out of date. */
+async function answerOffer(attempt: Attempt, decide: (offer: OfferInput) => Promise<unknown>): Promise<unknown> {
+  const price = await requestStep(attempt, { name: "read the offer" }, async () => {
+    const negotiation = await readIfCurrent(attempt);
+    return negotiation ? toDecimal(currentPrice(negotiationState(negotiation))) : null;
+  });
+  if (price === null) return null;
+  const decision = await decide({ ...(attempt.task.input as OfferTaskInput), price });
+  await respond(attempt, (state) => moveOf(decision, state, price));
+  return decision;
+}
+
+/** @internal */
+export const answersOffers = ({ capability, isTrigger = false }: Registration): boolean =>
+  isTrigger && `${capability}:`.startsWith(ON_OFFER_FOR);
+
+/**
+ * The result of a handler for votes or offers is a decision, which the library carries out.
+ * @internal
+ */
+export function asTrigger(plain: Registration): Registration {
+  const trigger = { ...plain, isTrigger: true };
+  if (answersOffers(trigger)) {
+    trigger.handler = (task) =>
+      answerOffer(attemptOf(task), (input) =>
+        callHandler(plain, Object.assign(createWorkerTask(attemptOf(task)), { input })),
+      );
+  } else if (plain.capability === "on:vote") {
+    trigger.handler = async (task) => {
+      const option = await callHandler(plain, task);
+      await castBallot(attemptOf(task), option);
+      return option;
+    };
+  }
+
+  return trigger;
+}

@@ -1,0 +1,143 @@
+// A thread that stands in for the worker while a handler blocks the event loop, and therefore the connections. It
+// renews the claims, fails the tasks whose handler has timed out, and answers the health probes.
+
+import { once } from "node:events";
+import { Worker as Thread } from "node:worker_threads";
+import type { Api } from "../../client/http/api.js";
+import { MusterError } from "../../client/errors.js";
+import { SILENCE_MS } from "./channel.js";
+import type { ProbeAddress } from "./settings.js";
+
+const CHECK_MS = 1_500;
+/**
+ * The probes fail after this many checks without a message. By then, the server has closed the silent sockets and
+ * assigns no more tasks.
+ */
+const SILENT_CHECKS_MAX = 5;
+
+/**
+ * The thread's program is a string, because a bundler would not include a separate file. In a bundle, the thread cannot
+ * import the proxy support and uses Node's own `fetch`. Any message from the main thread shows that its event loop is
+ * running.
+ */
+const PROGRAM = `import("node:worker_threads").then(async ({ parentPort, workerData }) => {
+  let { url, headers, file, probe, readiness } = workerData;
+  const findRoute = async () => (await import(new URL("../../client/http/network.js", file))).routeTo(url);
+  const send = (await findRoute().catch(() => {}))?.fetch ?? fetch;
+  const claims = new Map();
+  let checks = 0;
+
+  parentPort.on("message", ({ add, remove, renewed = headers, timeoutMs = Infinity, error }) => {
+    headers = renewed;
+    checks = 0;
+    if (add) claims.set(add, { timesOutAt: performance.now() + timeoutMs, error });
+    claims.delete(remove);
+  });
+
+  async function request(method, action, body) {
+    const sending = { method, headers, body: JSON.stringify(body), signal: AbortSignal.timeout(5000) };
+    const response = await send(url + "/api/v1/tasks/" + body.task_id + "/" + action, sending);
+    await response.text();
+    return response.status;
+  }
+
+  async function renewOrFail(claim, { timesOutAt, error }) {
+    if (performance.now() < timesOutAt) return request("POST", "renew", JSON.parse(claim));
+    const status = await request("PUT", "fail", { ...JSON.parse(claim), error, retry: true });
+    if (status < 500 && status !== 429) claims.delete(claim);
+  }
+
+  setInterval(() => {
+    checks += 1;
+    if (checks > 1) for (const entry of claims) renewOrFail(...entry).catch(() => {});
+  }, ${CHECK_MS});
+
+  function answerTo(path) {
+    if (path !== "/live" && path !== "/ready") return [404, "The probes are at /ready and /live."];
+    if (checks > ${SILENT_CHECKS_MAX}) return [503, "The event loop is blocked."];
+    if (path === "/ready" && !Atomics.load(readiness, 0)) return [503, "The worker is disconnected or draining."];
+    return [200, "OK"];
+  }
+
+  if (!probe) return;
+  const server = (await import("node:http")).createServer((request, response) => {
+    const [status, text] = answerTo(request.url.split("?")[0]);
+    response.writeHead(status, { "content-type": "text/plain", connection: "close" }).end(text);
+  });
+  server.maxConnections = 100;
+  server.setTimeout(5000);
+  server.on("error", ({ message }) => parentPort.postMessage(message));
+  server.listen(probe, () => parentPort.postMessage(""));
+})`;
+
+export class Watchdog {
+  readonly #thread: Thread;
+  readonly #timer: NodeJS.Timeout;
+  /** Shared with the thread, so that the probe never lags behind the worker. */
+  readonly #readiness = new Int32Array(new SharedArrayBuffer(4));
+  #lastHeartbeatAt = performance.now();
+  #previousHeartbeatAt = this.#lastHeartbeatAt;
+
+  /** Resolves once the probes are being served. */
+  static async start(api: Api, probe: ProbeAddress | undefined): Promise<Watchdog> {
+    const watchdog = new Watchdog(api, probe);
+    if (!probe) return watchdog;
+    const [problem] = (await once(watchdog.#thread, "message").catch((error) => [String(error)])) as [string];
+    if (!problem) return watchdog;
+    await watchdog.close();
+    const advice = "set probePort or MUSTER_PROBE_PORT to a free port";
+    throw new MusterError(
+      `The health probe cannot listen on port ${probe.port} (${problem}): ${advice}.`,
+      "invalid_setting",
+    );
+  }
+
+  private constructor(api: Api, probe: ProbeAddress | undefined) {
+    const workerData = { url: api.url, headers: api.headers, file: import.meta.url, probe, readiness: this.#readiness };
+    this.#thread = new Thread(PROGRAM, { eval: true, workerData, execArgv: [] });
+    this.#timer = setInterval(() => {
+      this.#previousHeartbeatAt = this.#lastHeartbeatAt;
+      this.#lastHeartbeatAt = performance.now();
+      this.renewKey(api);
+    }, CHECK_MS / 2);
+
+    this.#thread.on("error", (error) =>
+      console.warn(
+        "the worker's watchdog thread failed. If a handler now blocks the event loop, Muster may assume that the " +
+          "worker has died. The thread's error was:",
+        error,
+      ),
+    );
+  }
+
+  /** Whether the event loop has just been blocked for so long that the messages which it reads now may be outdated. */
+  get wasBlocked(): boolean {
+    return performance.now() - this.#previousHeartbeatAt > SILENCE_MS;
+  }
+
+  renewKey({ headers }: Api): void {
+    this.#thread.postMessage({ renewed: headers });
+  }
+
+  setReady(isReady: boolean): void {
+    Atomics.store(this.#readiness, 0, Number(isReady));
+  }
+
+  /** Keeps the claim alive during a blocked event loop, until the returned function is called. */
+  watch(claim: object): () => void {
+    const body = JSON.stringify(claim);
+    this.#thread.postMessage({ add: body });
+    return () => this.#thread.postMessage({ remove: body });
+  }
+
+  /** Fails a watched claim if the event loop is blocked after this time. */
+  startTimeout(claim: object, timeoutMs: number): void {
+    const message = `the handler took longer than ${timeoutMs} ms, and the worker's event loop is blocked`;
+    this.#thread.postMessage({ add: JSON.stringify(claim), timeoutMs, error: { type: "TimedOut", message } });
+  }
+
+  async close(): Promise<void> {
+    clearInterval(this.#timer);
+    await this.#thread.terminate();
+  }
+}
