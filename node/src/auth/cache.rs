@@ -1,5 +1,5 @@
-//! Caches credential lookups, so that returning clients are told apart from guessers without a
-//! store read.
+//! Caches credential lookups, so that the node can recognise a returning client without reading the
+//! store, even while someone at the same address is guessing secrets.
 
 use std::sync::Arc;
 
@@ -16,19 +16,21 @@ pub(super) struct Checked {
     /// The owning agent, if any. Cached only during a lockout, or by
     /// [`Memory::remember_with_agent`].
     pub agent: Option<Arc<Agent>>,
-    /// The user whose credential or agent it is.
+    /// The user who owns the credential, or who owns its agent.
     pub user: Option<UserId>,
-    /// False if that agent is stopped.
+    /// False if the owning agent is suspended or banned.
     pub may_act: bool,
-    /// The counter of ended credentials and agents at lookup time.
+    /// The node's count of revocations (of credentials and agents) at the time of the lookup. Only
+    /// later revocations can affect this result.
     pub as_of: u64,
-    /// The counter of agent changes at lookup time.
+    /// The node's count of changes to agents at the time of the lookup. If the count has grown
+    /// since, `agent` may be stale.
     pub changes: u64,
     /// Lookup time, on the monotonic clock.
     pub at_ms: u64,
 }
 
-/// Tells lookups of one credential apart: their [`Checked::at_ms`] and [`Checked::as_of`].
+/// Identifies one lookup of a credential, by its [`Checked::at_ms`] and [`Checked::as_of`].
 pub(super) type Lookup = (u64, u64);
 
 /// Why a credential is no longer valid.
@@ -78,12 +80,13 @@ pub(super) struct Memory {
     /// Unknown secrets and their lookup times. Kept separately so that guesses cannot evict real
     /// credentials.
     strangers: Cache<[u8; 32], u64>,
-    /// The agents that users' tokens were found to own, and the token's lookup that this followed.
+    /// Records that a user's token may act as an agent. The value is the lookup of the token after
+    /// which the ownership was verified.
     acting: Cache<(CredentialId, AgentId), Lookup>,
 }
 
 const KNOWN_MAX: usize = 65_536;
-/// Metadata and capabilities of an agent whose record is kept.
+/// An agent's record is cached only if its metadata and capabilities fit in this many bytes.
 const AGENT_BYTES_MAX: usize = 2_048;
 /// Bound on cached unknown secrets.
 const STRANGERS_MAX: usize = 16_384;
@@ -103,11 +106,12 @@ impl Memory {
         self.known.get(hash.as_bytes())
     }
 
-    pub fn remember(&self, hash: &SecretHash, what: CachedSecret) {
-        self.known.insert(*hash.as_bytes(), what);
+    pub fn remember(&self, hash: &SecretHash, entry: CachedSecret) {
+        self.known.insert(*hash.as_bytes(), entry);
     }
 
-    /// Keeps the agent's record too, unless that is large.
+    /// Caches the lookup together with the agent's record. Does nothing if the record is missing or
+    /// large.
     pub fn remember_with_agent(&self, hash: &SecretHash, checked: &Checked) {
         let bytes = |agent: &Agent| {
             agent.metadata.as_bytes().len()
@@ -122,24 +126,25 @@ impl Memory {
         }
     }
 
-    /// Drops the agents' records, and keeps what tells returning clients from guessers.
+    /// Drops the agents' records. The credentials stay cached, so that returning clients are still
+    /// recognised during a lockout.
     pub fn forget_agents(&self) {
-        self.known.retain(|known| {
-            if let CachedSecret::Live(checked) = known {
+        self.known.retain(|entry| {
+            if let CachedSecret::Live(checked) = entry {
                 checked.agent = None;
             }
             true
         });
     }
 
-    /// Whether the agent was read after this lookup. It is thus remembered as long as that lookup
-    /// is.
-    pub fn has_acted(&self, acting: (CredentialId, AgentId), after: Lookup) -> bool {
-        self.acting.get(&acting) == Some(after)
+    /// Returns whether the user's ownership of the agent was verified after this lookup of the
+    /// token. The verification therefore expires together with the cached lookup.
+    pub fn has_acted(&self, ownership_key: (CredentialId, AgentId), lookup_id: Lookup) -> bool {
+        self.acting.get(&ownership_key) == Some(lookup_id)
     }
 
-    pub fn note_acting(&self, acting: (CredentialId, AgentId), after: Lookup) {
-        self.acting.insert(acting, after);
+    pub fn note_acting(&self, ownership_key: (CredentialId, AgentId), lookup_id: Lookup) {
+        self.acting.insert(ownership_key, lookup_id);
     }
 
     pub fn is_stranger(&self, hash: &SecretHash, now_ms: u64) -> bool {

@@ -1,4 +1,7 @@
-//! Verifies the tokens of end users: an app's own, and its identity provider's as `<app id>:<jwt>`.
+//! Verifies the tokens of end users, the people who use an app without having a Muster account.
+//!
+//! A token is either a JWT that was signed with one of the app's secrets, or a JWT from the app's
+//! identity provider. The latter is presented as `<app id>:<jwt>`.
 
 mod claims;
 
@@ -24,24 +27,24 @@ use serde::Deserialize;
 use super::jwks::Jwks;
 use super::token;
 
-/// The prefix of the `kid` in a token that an app's agent has asked for. The ids of the app and of
-/// the agent's key follow it.
+/// The prefix of the key id (`kid`) in a token that Muster issued at the request of an app's agent.
+/// The full key id is `agent:<app id>:<id of the agent's key>`.
 const AGENT_KID: &str = "agent:";
 /// Clock skew allowed for `nbf`.
 const NOT_BEFORE_MS: i64 = 30_000;
-/// How often an open stream's user is checked again.
+/// How often the end user of an open stream is checked for revocation.
 const RECHECK: Duration = Duration::from_secs(1);
 
 /// An authenticated end user.
 #[derive(Clone, Debug)]
 pub struct EndUserCaller {
     pub user: EndUser,
-    /// For limits and the list of connections. It names no agent and no user, and so grants
-    /// nothing.
+    /// The principal that limits and the list of connections use. It has no agent and no user, so
+    /// it grants no access by itself.
     pub principal: Principal,
 }
 
-/// A token that has the form of an end user's, and is not verified yet.
+/// An end user's token that has been recognised by its format, but not verified yet.
 pub enum EndUserToken<'a> {
     OfAppKey(AppKeyId, &'a str),
     OfAgentKey(AppId, CredentialId, &'a str),
@@ -49,10 +52,13 @@ pub enum EndUserToken<'a> {
 }
 
 impl<'a> EndUserToken<'a> {
-    /// `None` for any other credential, a gateway's own JWT included.
+    /// Returns `None` for any other kind of credential, including a JWT that an API gateway added
+    /// for its own use.
     #[must_use]
     pub fn parse(text: &'a str) -> Option<Self> {
-        text.find('.')?;
+        if !text.contains('.') {
+            return None;
+        }
         if let Some((app, jwt)) = text.split_once(':') {
             return Some(Self::OfProvider(app.parse().ok()?, jwt));
         }
@@ -88,7 +94,8 @@ fn expired() -> Refusal {
     refused("the token has expired; get a new one")
 }
 
-/// A user without their tags would escape their rules, so a token with wrong ones is refused.
+/// Rejects a token with invalid tags. Ignoring the tags would exempt the end user from the limits
+/// that are set for those tags.
 fn checked_tags(tags: Result<Tags, String>) -> Result<Tags, Refusal> {
     let tags = tags.map_err(|problem| refused(&problem))?;
     tags.check("tags")
@@ -105,17 +112,19 @@ pub struct EndUserAuthenticator {
 impl EndUserAuthenticator {
     pub async fn authenticate(
         &self,
-        shown: EndUserToken<'_>,
-        from: IpAddr,
+        token: EndUserToken<'_>,
+        client_ip: IpAddr,
     ) -> Result<EndUserCaller, Refusal> {
-        let (app, issuer, key, jwt) = match shown {
-            EndUserToken::OfProvider(app, jwt) => return self.by_provider(app, jwt, from).await,
+        let (app, issuer, key, jwt) = match token {
+            EndUserToken::OfProvider(app, jwt) => {
+                return self.by_provider(app, jwt, client_ip).await;
+            }
             EndUserToken::OfAppKey(id, jwt) => {
-                let known = self.realtime.keys.find(id).await?.ok_or_else(invalid)?;
+                let app_key = self.realtime.keys.find(id).await?.ok_or_else(invalid)?;
                 (
-                    known.app.id,
+                    app_key.app.id,
                     Issuer::AppKey(id),
-                    Some(known.key.kind.clone()),
+                    Some(app_key.key.kind.clone()),
                     jwt,
                 )
             }
@@ -151,17 +160,13 @@ impl EndUserAuthenticator {
             )
         })?;
 
-        let mut caller = self
-            .caller(
-                Identity {
-                    app,
-                    sub,
-                    issuer,
-                    expires_at: Timestamp::from_unix_ms(expires_s * 1_000),
-                },
-                from,
-            )
-            .await?;
+        let identity = Identity {
+            app,
+            sub,
+            issuer,
+            expires_at: Timestamp::from_unix_ms(expires_s * 1_000),
+        };
+        let mut caller = self.caller(identity, client_ip).await?;
 
         caller.user.targets = Some(targets);
         caller.user.claims = claims.metadata;
@@ -177,7 +182,7 @@ impl EndUserAuthenticator {
         &self,
         app: AppId,
         jwt: &str,
-        from: IpAddr,
+        client_ip: IpAddr,
     ) -> Result<EndUserCaller, Refusal> {
         #[derive(Deserialize)]
         struct Payload {
@@ -215,8 +220,8 @@ impl EndUserAuthenticator {
         }
 
         let mut validation = Validation::new(header.alg);
-        // The library checks only the signature: it knows neither the node's clock nor a token
-        // without `aud`.
+        // The JWT library checks only the signature, because it cannot use the node's clock or
+        // handle a token without `aud`. The claims are checked below.
         validation.required_spec_claims.clear();
         validation.validate_exp = false;
         validation.validate_aud = false;
@@ -235,10 +240,11 @@ impl EndUserAuthenticator {
         let Payload { sub, exp, nbf } = claims
             .parse()
             .map_err(|_| refused("the token must have the claims `sub` and `exp`"))?;
-        let time = |seconds: f64| {
+
+        let to_timestamp = |seconds: f64| {
             Timestamp::from_unix_ms((seconds.clamp(0.0, u32::MAX.into()) * 1_000.0) as i64)
         };
-        if nbf.is_some_and(|nbf| time(nbf) > now.plus_ms(NOT_BEFORE_MS)) {
+        if nbf.is_some_and(|nbf| to_timestamp(nbf) > now.plus_ms(NOT_BEFORE_MS)) {
             return Err(refused(
                 "the token is not valid yet, because its `nbf` (not before) time is in the future",
             ));
@@ -248,17 +254,22 @@ impl EndUserAuthenticator {
             app,
             sub,
             issuer: Issuer::Provider(provider.issuer.clone()),
-            expires_at: time(exp),
+            expires_at: to_timestamp(exp),
         };
-        let mut caller = self.caller(identity, from).await?;
+        let mut caller = self.caller(identity, client_ip).await?;
         caller.user.targets = None;
         caller.user.tags = checked_tags(provider.tags_of(&claims))?;
         caller.user.claims = Some(claims);
         Ok(caller)
     }
 
-    /// The caller of a verified identity, without targets.
-    pub async fn caller(&self, identity: Identity, from: IpAddr) -> Result<EndUserCaller, Refusal> {
+    /// Builds the caller for a verified identity. The caller may not call any capability or agent
+    /// until its `targets` are set.
+    pub async fn caller(
+        &self,
+        identity: Identity,
+        client_ip: IpAddr,
+    ) -> Result<EndUserCaller, Refusal> {
         if identity.expires_at <= self.core.environment.now() {
             return Err(expired());
         }
@@ -280,7 +291,7 @@ impl EndUserAuthenticator {
             scopes: Scopes::ALL,
             expires_at: Some(identity.expires_at),
             as_of: self.core.connections.ends(),
-            address: Some(from),
+            address: Some(client_ip),
             tenant: Tenant::EndUser(app.owner, identity.credential()),
         };
 
@@ -295,7 +306,8 @@ impl EndUserAuthenticator {
         Ok(EndUserCaller { user, principal })
     }
 
-    /// Resolves once a user's token would be refused, for whichever reason; never without a user.
+    /// Returns a future that resolves once the end user's token is no longer valid, for any reason.
+    /// If there is no end user, the future never resolves.
     pub fn ended(&self, user: Option<&EndUser>) -> impl Future<Output = ()> + Send + use<> {
         let end_users = self.realtime.end_users.clone();
         let identity = user.map(|user| user.identity.clone());

@@ -1,9 +1,10 @@
 //! Locks out addresses that present more than a few wrong secrets a minute.
 //!
-//! Generated secrets have 256 random bits, so the lockout protects only the store and short secrets
-//! that people chose. It must not affect valid clients behind the same address. Known secrets are
-//! recognised from memory; an unknown one waits, within bounds, for one of a few lookup slots. If
-//! it gets none, the client is told to retry in a second, since the secret may be valid.
+//! Generated secrets have 256 random bits, so the lockout only protects the store from load, and
+//! protects short secrets that people chose. It must not affect valid clients behind the same
+//! address. Their secrets are usually in the cache. A request with an uncached secret waits in a
+//! bounded queue for one of a few lookup permits. If the request gets no permit, the client is
+//! asked to retry in a second, since its secret may be valid.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -17,7 +18,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::addresses::{Networks, limit_key};
 
-/// Which addresses have guessed too often.
+/// Counts wrong secrets per IP address, and tracks the resulting lockouts.
 pub(super) struct Guesses {
     exempt: Networks,
     failures: Buckets<IpAddr>,
@@ -37,13 +38,14 @@ pub(super) struct Lockout {
 const LOCKOUTS_MAX: usize = 65_536;
 /// Concurrent store lookups per locked-out address.
 const LOOK_UPS_MAX: usize = 4;
-/// Queued lookups per address: enough for a reconnecting fleet, and a quarter of a node's requests
-/// in flight.
+/// The maximum number of queued lookups per address. It is enough for many agents that reconnect at
+/// once, and is a quarter of the requests that a node may have in flight.
 const WAITING_MAX: usize = 1_024;
 /// Timeout of a queued lookup: long enough for a slow store, and shorter than clients' own
 /// timeouts.
 const PERMIT_WITHIN: Duration = Duration::from_secs(5);
-/// Retry delay for a client that got no lookup slot. Short, because its secret may be valid.
+/// The retry delay for a client that got no lookup permit. It is short because the client's secret
+/// may be valid.
 const PERMIT_RETRY_MS: u64 = 1_000;
 
 impl Guesses {
@@ -56,18 +58,20 @@ impl Guesses {
         }
     }
 
-    pub fn lockout(&self, from: IpAddr, now_ms: u64) -> Option<Lockout> {
+    pub fn lockout(&self, client_ip: IpAddr, now_ms: u64) -> Option<Lockout> {
         self.lockouts
-            .get(&limit_key(from))
+            .get(&limit_key(client_ip))
             .filter(|lockout| lockout.until_ms > now_ms)
     }
 
     /// Counts an unknown secret against the address.
-    pub fn failed(&self, from: IpAddr, now_ms: u64) {
-        if self.exempt.contains(from) || self.failures.take(limit_key(from), now_ms).is_ok() {
+    pub fn failed(&self, client_ip: IpAddr, now_ms: u64) {
+        if self.exempt.contains(client_ip)
+            || self.failures.take(limit_key(client_ip), now_ms).is_ok()
+        {
             return;
         }
-        self.lockouts.upsert(limit_key(from), |lockout| {
+        self.lockouts.upsert(limit_key(client_ip), |lockout| {
             lockout.until_ms = now_ms + self.lockout_ms
         });
     }
@@ -96,10 +100,10 @@ impl Lockout {
         }
     }
 
-    /// Waits for a lookup slot. Fails on a full queue or a timeout, which reveals nothing about the
-    /// secret.
+    /// Waits for a permit to look a secret up in the store. Fails if the queue is full or the wait
+    /// times out. Neither error reveals whether the secret is valid.
     pub async fn permit(&self) -> Result<OwnedSemaphorePermit, Refusal> {
-        let _place = self.waiting.try_acquire().map_err(|_| no_permit())?;
+        let _queue_permit = self.waiting.try_acquire().map_err(|_| no_permit())?;
         let permit =
             tokio::time::timeout(PERMIT_WITHIN, self.look_ups.clone().acquire_owned()).await;
         permit.ok().and_then(Result::ok).ok_or_else(no_permit)

@@ -1,4 +1,7 @@
-//! The public keys of identity providers, fetched under the address rules of webhooks.
+//! Fetches and caches the public keys (JWK Sets) of identity providers.
+//!
+//! The keys are fetched with the webhook client, so the same restrictions on destination addresses
+//! apply.
 
 use std::sync::Arc;
 
@@ -13,10 +16,12 @@ use serde::Deserialize;
 
 use crate::outbound::webhook::WebhookClient;
 
+/// How long fetched keys are used before they are fetched again.
 const FRESH_MS: i64 = 600_000;
-/// How long keys are used while they cannot be fetched again.
+/// How long old keys remain in use while the provider cannot be reached.
 const USABLE_MS: i64 = 86_400_000;
-/// Between fetches for an unknown `kid`, which anybody can cause, and between those that fail.
+/// The minimum time between fetches that fail, and between fetches for an unknown key id (`kid`),
+/// which anybody can trigger.
 const PAUSE_MS: i64 = 60_000;
 /// Replaces [`PAUSE_MS`] while there are no keys at all, because nobody can sign in meanwhile.
 const PAUSE_WITHOUT_KEYS_MS: i64 = 2_000;
@@ -24,6 +29,7 @@ const SET_BYTES_MAX: usize = 256 * 1024;
 const KEYS_MAX: usize = 32;
 const PROVIDERS_MAX: usize = 1_024;
 
+/// Public keys, each with its key id (`kid`) if it has one.
 type Keys = Vec<(Option<String>, DecodingKey)>;
 
 #[derive(Default)]
@@ -36,11 +42,12 @@ struct KeySet {
 impl KeySet {
     /// The usable keys with this `kid`; without a `kid`, all usable keys.
     fn find(&self, kid: Option<&str>, now: Timestamp) -> Vec<DecodingKey> {
-        let usable = self
-            .keys
+        if now.ms_since(self.fetched_at) >= USABLE_MS {
+            return Vec::new();
+        }
+
+        self.keys
             .iter()
-            .filter(|_| now.ms_since(self.fetched_at) < USABLE_MS);
-        usable
             .filter(|(id, _)| kid.is_none() || id.as_deref() == kid)
             .map(|(_, key)| key.clone())
             .collect()
@@ -55,15 +62,17 @@ impl KeySet {
     }
 
     fn begin_fetch(&mut self, now: Timestamp) {
-        self.next_fetch_at = now.plus_ms(if self.find(None, now).is_empty() {
+        let has_no_keys = self.find(None, now).is_empty();
+        let pause_ms = if has_no_keys {
             PAUSE_WITHOUT_KEYS_MS
         } else {
             PAUSE_MS
-        });
+        };
+        self.next_fetch_at = now.plus_ms(pause_ms);
     }
 
     fn replace(&mut self, keys: Keys, now: Timestamp) {
-        // A fetch that was due anyway does not count as one for an unknown `kid`.
+        // A regular refresh of stale keys must not delay the next fetch for an unknown `kid`.
         if !self.is_fresh(now) {
             self.next_fetch_at = now;
         }
@@ -103,15 +112,15 @@ impl Jwks {
         let provider = self
             .providers
             .upsert((app, url.to_owned()), |provider| provider.clone());
-        let known = provider.set.lock().find(kid, now);
+        let cached_keys = provider.set.lock().find(kid, now);
 
-        // Only those without a key wait for another's fetch.
-        let fetching = if known.is_empty() {
+        // A request that already has a usable key does not wait for another request's fetch.
+        let fetch_guard = if cached_keys.is_empty() {
             Some(provider.fetching.lock().await)
         } else {
             provider.fetching.try_lock().ok()
         };
-        if fetching.is_some() && provider.set.lock().wants_fetch(kid, now) {
+        if fetch_guard.is_some() && provider.set.lock().wants_fetch(kid, now) {
             provider.set.lock().begin_fetch(now);
             match self
                 .client
@@ -130,19 +139,21 @@ impl Jwks {
     }
 }
 
-/// Skips keys of other kinds and for other uses, which providers list beside their signing keys.
+/// Parses a JWK Set. Encryption keys and keys of unsupported types are skipped, because providers
+/// list them beside their signing keys.
 fn read_keys(body: &[u8]) -> Result<Keys, String> {
     #[derive(Deserialize)]
     struct Set {
         keys: Vec<Json>,
     }
+
     let Set { keys } = serde_json::from_slice(body).map_err(|_| "the response is not a JWK Set")?;
-    let read = |key: &Json| {
+    let parse_key = |key: &Json| {
         let key = key
             .parse::<Jwk>()
             .ok()
             .filter(|key| key.common.public_key_use != Some(PublicKeyUse::Encryption))?;
         Some((key.common.key_id.clone(), DecodingKey::from_jwk(&key).ok()?))
     };
-    Ok(keys.iter().filter_map(read).take(KEYS_MAX).collect())
+    Ok(keys.iter().filter_map(parse_key).take(KEYS_MAX).collect())
 }

@@ -1,12 +1,13 @@
-//! Authentication: from a secret to its credential, agent and user.
+//! Authentication: resolves the secret in a request to its credential, agent and user.
 //!
-//! The credential is checked before the address, so a lockout slows only guesses. A missing secret,
-//! or one that was once valid, is not a guess.
+//! An IP address that presents too many unknown secrets ("guesses") is locked out. Valid
+//! credentials are still accepted from such an address, so a lockout slows only the guessing. A
+//! missing secret, or a secret that was once valid, does not count as a guess.
 //!
-//! A successful check is cached for a second, for new connections, for chunks and for every request
-//! from a locked-out address. A fleet that connects at once thus costs one read and no further
-//! thread hops. Revocations are consulted every time, so the cache never admits a revoked
-//! credential.
+//! A successful check is cached for a second. The cache serves new connections, stream chunks and
+//! every request from a locked-out address. Many agents that connect at once with one key therefore
+//! cost a single store read. Revocations are checked every time, so the cache never admits a
+//! revoked credential.
 
 mod cache;
 pub mod end_users;
@@ -40,14 +41,16 @@ pub struct Caller {
     pub principal: Principal,
     /// The agent the caller acts as.
     pub agent: Option<Arc<Agent>>,
-    /// Recorded as the creator of new keys and webhooks. A session counts as its key.
+    /// The credential that is recorded as the creator of new keys and webhooks. For a session
+    /// token, this is the key that the session was created with.
     pub maker: CredentialId,
 }
 
 #[derive(Clone, Copy, Debug)]
 pub struct OperatorToken {
     pub hash: SecretHash,
-    /// A short token is rejected from locked-out addresses even when it is correct.
+    /// Whether the token is short enough to be guessed. Such a token is rejected from locked-out
+    /// addresses even when it is correct.
     pub is_guessable: bool,
 }
 
@@ -55,7 +58,7 @@ pub struct Authenticator {
     core: Arc<Core>,
     operator: OperatorToken,
     guesses: Guesses,
-    /// Addresses without limits of their own.
+    /// The addresses that are exempt from per-address limits.
     exempt: Networks,
     memory: Memory,
     /// Rate limits for logging rejections, by address, credential and reason.
@@ -72,7 +75,7 @@ enum SecretLookup {
 /// How long a cached check is trusted, for new sockets, chunks and locked-out addresses.
 /// Revocations are always consulted.
 const RECENT_MS: u64 = 1_000;
-/// Log rate per address, credential and reason.
+/// How often a rejection is logged for each combination of address, credential and reason.
 const REJECTION_LOG_RATE: Rate = Rate {
     tokens: 1,
     period_ms: 60_000,
@@ -97,27 +100,32 @@ impl Authenticator {
         }
     }
 
-    /// Drops the cached records of agents, of which one was erased.
+    /// Drops all cached agent records. It is called after an agent has been erased.
     pub fn forget_agents(&self) {
         self.memory.forget_agents();
     }
 
     /// Requires the operator's token.
-    pub async fn operator(&self, secret: Option<&Secret>, from: IpAddr) -> Result<(), Refusal> {
-        if self.is_operator(secret, from) {
+    pub async fn operator(
+        &self,
+        secret: Option<&Secret>,
+        client_ip: IpAddr,
+    ) -> Result<(), Refusal> {
+        if self.is_operator(secret, client_ip) {
             return Ok(());
         }
-        self.identify(secret, from, false).await?;
+        self.identify(secret, client_ip, false).await?;
         Err(ErrorCode::Forbidden.into())
     }
 
-    /// Like [`Self::operator`], but a mismatch does not count as a guess: for endpoints that others
-    /// may call too.
+    /// Returns whether the secret is the operator's token. Unlike in [`Self::operator`], a mismatch
+    /// does not count as a guess, which suits endpoints that other callers may use too.
     #[must_use]
-    pub fn is_operator(&self, secret: Option<&Secret>, from: IpAddr) -> bool {
-        let is_theirs = secret.is_some_and(|secret| secret.hash() == self.operator.hash);
-        is_theirs
-            && !(self.operator.is_guessable && self.guesses.lockout(from, self.now_ms()).is_some())
+    pub fn is_operator(&self, secret: Option<&Secret>, client_ip: IpAddr) -> bool {
+        let matches_token = secret.is_some_and(|secret| secret.hash() == self.operator.hash);
+        matches_token
+            && !(self.operator.is_guessable
+                && self.guesses.lockout(client_ip, self.now_ms()).is_some())
     }
 
     /// Recognises the operator's token regardless of lockouts, so that it is never forwarded.
@@ -126,94 +134,97 @@ impl Authenticator {
         secret.hash() == self.operator.hash
     }
 
-    /// Like [`Self::caller`] for a new connection, without loading the agent. A stopped agent is
-    /// rejected like a wrong secret.
+    /// Authenticates a new connection like [`Self::caller`], but without loading the agent's
+    /// record. A suspended or banned agent gets the same error as a wrong secret.
     pub async fn connecting(
         &self,
         secret: Option<&Secret>,
-        choice: Option<&str>,
-        from: IpAddr,
+        requested_agent: Option<&str>,
+        client_ip: IpAddr,
     ) -> Result<Principal, Refusal> {
-        let checked = self.identify(secret, from, false).await?;
+        let checked = self.identify(secret, client_ip, false).await?;
         if !checked.may_act {
-            self.tell(from, Some(checked.credential.id), "agent stopped");
+            self.tell(client_ip, Some(checked.credential.id), "agent stopped");
             return Err(refused(REFUSED));
         }
 
-        let credential = checked.credential.id;
-        let connecting = self.principal_of(checked, choice, from).await;
-        connecting.inspect_err(|_| {
+        let credential_id = checked.credential.id;
+        let principal = self.principal_of(checked, requested_agent, client_ip).await;
+        principal.inspect_err(|_| {
             self.tell(
-                from,
-                Some(credential),
+                client_ip,
+                Some(credential_id),
                 "the credential cannot act as the requested agent",
             )
         })
     }
 
-    /// Authenticates a secret. `choice` names the agent a user wants to act as.
+    /// Authenticates a secret. `requested_agent` is the id of the agent that a user wants to act
+    /// as.
     ///
     /// # Errors
-    /// The secret is missing, unknown, revoked or expired; the agent is stopped or not the user's;
-    /// or the secret is unknown and the address is locked out.
+    /// Fails if the secret is missing, unknown, revoked or expired, or if the agent is suspended,
+    /// banned or owned by another user. An unknown secret from a locked-out address gets a
+    /// rate-limit error.
     pub async fn caller(
         &self,
         secret: Option<&Secret>,
-        choice: Option<&str>,
-        from: IpAddr,
+        requested_agent: Option<&str>,
+        client_ip: IpAddr,
     ) -> Result<Caller, Refusal> {
-        let checked = self.identify(secret, from, true).await?;
-        self.as_agent(checked, choice, from).await
+        let checked = self.identify(secret, client_ip, true).await?;
+        self.as_agent(checked, requested_agent, client_ip).await
     }
 
-    /// Like [`Self::caller`], for the requests that every task makes. A lone node sees each
-    /// revocation and each change of a profile, so it may remember the check. The agent's task
-    /// counts can then be a second old.
+    /// Like [`Self::caller`], but for frequent requests, such as those that every task makes. A
+    /// single node sees every revocation and every change to an agent's profile, so it can use the
+    /// cached check. The agent's task counts can then be up to a second old.
     pub async fn frequent_caller(
         &self,
         secret: Option<&Secret>,
-        choice: Option<&str>,
-        from: IpAddr,
+        requested_agent: Option<&str>,
+        client_ip: IpAddr,
     ) -> Result<Caller, Refusal> {
-        let Some(hash) = secret
-            .filter(|_| self.core.cluster.is_alone())
-            .map(Secret::hash)
-        else {
-            return self.caller(secret, choice, from).await;
+        let hash = match secret {
+            Some(secret) if self.core.cluster.is_alone() => secret.hash(),
+            _ => return self.caller(secret, requested_agent, client_ip).await,
         };
 
         let checked = match self.memory.recall(&hash) {
-            Some(CachedSecret::Live(checked)) if self.is_recent(&checked, true, from) => checked,
+            Some(CachedSecret::Live(checked)) if self.is_recent(&checked, true, client_ip) => {
+                checked
+            }
             _ => {
-                let checked = self.identify(secret, from, true).await?;
+                let checked = self.identify(secret, client_ip, true).await?;
                 self.memory.remember_with_agent(&hash, &checked);
                 checked
             }
         };
-        self.as_agent(checked, choice, from).await
+        self.as_agent(checked, requested_agent, client_ip).await
     }
 
-    /// Like [`Self::caller`] without the agent's record, so that the whole check is remembered.
+    /// Like [`Self::caller`], but does not return the agent's record, so the cache can serve the
+    /// entire check.
     pub async fn principal(
         &self,
         secret: Option<&Secret>,
-        choice: Option<&str>,
-        from: IpAddr,
+        requested_agent: Option<&str>,
+        client_ip: IpAddr,
     ) -> Result<Principal, Refusal> {
-        let checked = self.identify(secret, from, false).await?;
-        self.principal_of(checked, choice, from).await
+        let checked = self.identify(secret, client_ip, false).await?;
+        self.principal_of(checked, requested_agent, client_ip).await
     }
 
     async fn principal_of(
         &self,
         checked: Checked,
-        choice: Option<&str>,
-        from: IpAddr,
+        requested_agent: Option<&str>,
+        client_ip: IpAddr,
     ) -> Result<Principal, Refusal> {
         let credential = checked.credential.clone();
         if let Owner::Agent(id) = credential.owner {
-            check_choice(choice, id)?;
-            let principal = self.principal_as(&checked, Some(id), from);
+            check_choice(requested_agent, id)?;
+            let principal = self.principal_as(&checked, Some(id), client_ip);
             return if checked.may_act {
                 Ok(principal)
             } else {
@@ -221,22 +232,24 @@ impl Authenticator {
             };
         }
 
-        let agent = chosen(choice).and_then(|choice| choice.parse().ok());
-        let lookup = (checked.at_ms, checked.as_of);
+        let agent_id =
+            chosen(requested_agent).and_then(|requested_agent| requested_agent.parse().ok());
+        let lookup_id = (checked.at_ms, checked.as_of);
 
-        // The credential was checked before the agent was read, so a stop since then is among the
-        // ends that count.
-        let remembered = self.principal_as(&checked, agent, from);
-        let acting = agent.map(|agent| (credential.id, agent));
-        if acting.is_some_and(|acting| self.memory.has_acted(acting, lookup))
-            && !self.core.connections.has_ended(&remembered)
+        // The credential was checked before the agent was read. If the agent has been suspended or
+        // banned since that read, the revocation check below therefore notices it.
+        let cached_principal = self.principal_as(&checked, agent_id, client_ip);
+        let ownership_key = agent_id.map(|agent_id| (credential.id, agent_id));
+        if ownership_key
+            .is_some_and(|ownership_key| self.memory.has_acted(ownership_key, lookup_id))
+            && !self.core.connections.has_ended(&cached_principal)
         {
-            return Ok(remembered);
+            return Ok(cached_principal);
         }
 
-        let caller = Box::pin(self.as_agent(checked, choice, from)).await?;
-        if let Some(acting) = acting {
-            self.memory.note_acting(acting, lookup);
+        let caller = Box::pin(self.as_agent(checked, requested_agent, client_ip)).await?;
+        if let Some(ownership_key) = ownership_key {
+            self.memory.note_acting(ownership_key, lookup_id);
         }
         Ok(caller.principal)
     }
@@ -245,18 +258,18 @@ impl Authenticator {
     async fn as_agent(
         &self,
         checked: Checked,
-        choice: Option<&str>,
-        from: IpAddr,
+        requested_agent: Option<&str>,
+        client_ip: IpAddr,
     ) -> Result<Caller, Refusal> {
         let credential = &checked.credential;
         let agent = checked.agent.clone();
         match credential.owner {
             Owner::Agent(id) => {
-                check_choice(choice, id)?;
+                check_choice(requested_agent, id)?;
                 let agent = agent
                     .filter(|agent| agent.status.may_connect())
                     .ok_or(ErrorCode::Forbidden)?;
-                let principal = self.principal_as(&checked, Some(id), from);
+                let principal = self.principal_as(&checked, Some(id), client_ip);
                 Ok(Caller {
                     principal,
                     agent: Some(agent),
@@ -264,10 +277,10 @@ impl Authenticator {
                 })
             }
             Owner::User(user) => {
-                let agent = match chosen(choice) {
+                let agent = match chosen(requested_agent) {
                     None => None,
-                    Some(choice) => {
-                        let id = choice.parse().map_err(|_| not_theirs())?;
+                    Some(requested_agent) => {
+                        let id = requested_agent.parse().map_err(|_| not_theirs())?;
                         // Another user's agent is indistinguishable from a missing one.
                         let agent = self
                             .agent(id)
@@ -277,8 +290,8 @@ impl Authenticator {
                     }
                 };
 
-                let chosen = agent.as_ref().map(|agent| agent.id);
-                let principal = self.principal_as(&checked, chosen, from);
+                let agent_id = agent.as_ref().map(|agent| agent.id);
+                let principal = self.principal_as(&checked, agent_id, client_ip);
                 Ok(Caller {
                     principal,
                     agent,
@@ -288,20 +301,22 @@ impl Authenticator {
         }
     }
 
-    /// Identifies a secret; `None` if it grants nothing. Counting guesses is left to endpoints that
-    /// require a credential.
+    /// Returns the credential of a secret, or `None` if the secret grants nothing. An unknown
+    /// secret does not count as a guess here. Only endpoints that require a credential count
+    /// guesses.
     ///
     /// # Errors
-    /// The store is unavailable, or the address is locked out and has too many lookups queued.
+    /// Fails if the store is unavailable, or if the address is locked out and has too many lookups
+    /// queued.
     pub async fn known(
         &self,
         secret: Option<&Secret>,
-        from: IpAddr,
+        client_ip: IpAddr,
     ) -> Result<Option<Arc<Credential>>, Refusal> {
         let Some(secret) = secret else {
             return Ok(None);
         };
-        match self.look_up(secret, from, false).await? {
+        match self.look_up(secret, client_ip, false).await? {
             SecretLookup::Live(checked) => Ok(checked.may_act.then_some(checked.credential)),
             SecretLookup::Ended(_) | SecretLookup::Nobodys => Ok(None),
         }
@@ -312,16 +327,16 @@ impl Authenticator {
     pub async fn known_if_shown(
         &self,
         secret: Option<&Secret>,
-        from: IpAddr,
+        client_ip: IpAddr,
     ) -> Result<Option<Arc<Credential>>, Refusal> {
         let Some(secret) = secret else {
             return Ok(None);
         };
 
-        match self.look_up(secret, from, false).await? {
+        match self.look_up(secret, client_ip, false).await? {
             SecretLookup::Live(checked) => Ok(checked.may_act.then_some(checked.credential)),
             SecretLookup::Ended(end) if end.kind == CredentialKind::UserToken => {
-                self.tell(from, Some(end.id), end.how);
+                self.tell(client_ip, Some(end.id), end.how);
                 Err(refused(REFUSED))
             }
             SecretLookup::Ended(_) | SecretLookup::Nobodys => Ok(None),
@@ -332,34 +347,37 @@ impl Authenticator {
     async fn identify(
         &self,
         secret: Option<&Secret>,
-        from: IpAddr,
-        wants_agent: bool,
+        client_ip: IpAddr,
+        needs_agent_record: bool,
     ) -> Result<Checked, Refusal> {
         let Some(secret) = secret else {
-            self.tell(from, None, "no credential");
+            self.tell(client_ip, None, "no credential");
             return Err(refused(ABSENT));
         };
 
         let now_ms = self.now_ms();
-        let lockout = self.guesses.lockout(from, now_ms);
-        match (self.look_up(secret, from, wants_agent).await?, lockout) {
+        let lockout = self.guesses.lockout(client_ip, now_ms);
+        match (
+            self.look_up(secret, client_ip, needs_agent_record).await?,
+            lockout,
+        ) {
             (SecretLookup::Live(checked), _) => return Ok(checked),
-            (SecretLookup::Ended(end), _) => self.tell(from, Some(end.id), end.how),
+            (SecretLookup::Ended(end), _) => self.tell(client_ip, Some(end.id), end.how),
             (SecretLookup::Nobodys, Some(lockout)) => {
                 self.tell(
-                    from,
+                    client_ip,
                     None,
                     "unknown credential from an address with too many failed attempts",
                 );
                 return Err(lockout.refusal(self.now_ms()));
             }
-            // The operator's token is not in the store, but is no guess either.
-            (SecretLookup::Nobodys, None) if self.is_operator(Some(secret), from) => {
-                self.tell(from, None, "the operator token is not valid here");
+            // The operator's token is not in the store, but it must not count as a guess.
+            (SecretLookup::Nobodys, None) if self.is_operator(Some(secret), client_ip) => {
+                self.tell(client_ip, None, "the operator token is not valid here");
             }
             (SecretLookup::Nobodys, None) => {
-                self.guesses.failed(from, now_ms);
-                self.tell(from, None, "unknown");
+                self.guesses.failed(client_ip, now_ms);
+                self.tell(client_ip, None, "unknown");
             }
         }
 
@@ -369,13 +387,14 @@ impl Authenticator {
     async fn look_up(
         &self,
         secret: &Secret,
-        from: IpAddr,
-        wants_agent: bool,
+        client_ip: IpAddr,
+        needs_agent_record: bool,
     ) -> Result<SecretLookup, Refusal> {
         let hash = secret.hash();
-        let lockout = self.guesses.lockout(from, self.now_ms());
-        let remembered = || self.remembered(&hash, lockout.is_some(), wants_agent, from);
-        if let Some(found) = remembered() {
+        let lockout = self.guesses.lockout(client_ip, self.now_ms());
+        let cached_lookup =
+            || self.remembered(&hash, lockout.is_some(), needs_agent_record, client_ip);
+        if let Some(found) = cached_lookup() {
             return Ok(found);
         }
 
@@ -384,14 +403,14 @@ impl Authenticator {
                 let permit = lockout.permit().await;
                 let permit = permit.inspect_err(|_| {
                     self.tell(
-                        from,
+                        client_ip,
                         None,
                         "too many requests are waiting for authentication",
                     )
                 })?;
 
                 // An earlier request in the queue may have cached the same secret.
-                if let Some(found) = remembered() {
+                if let Some(found) = cached_lookup() {
                     return Ok(found);
                 }
                 Some(permit)
@@ -400,8 +419,8 @@ impl Authenticator {
         };
 
         let now_ms = self.now_ms();
-        // Taken before the read, so that a concurrent revocation also closes the connection being
-        // opened.
+        // The counters are read before the store, so that a concurrent revocation also closes the
+        // connection that is being opened.
         let as_of = self.core.connections.ends();
         let changes = self.core.online.changes();
         let (credential, agent) = match Box::pin(self.core.accounts.caller_by_hash(hash)).await {
@@ -439,11 +458,15 @@ impl Authenticator {
         };
 
         // Agent records are large, so here they are cached only during a lockout.
-        let kept = checked.agent.clone().filter(|_| lockout.is_some());
+        let cached_agent = if lockout.is_some() {
+            checked.agent.clone()
+        } else {
+            None
+        };
         self.memory.remember(
             &hash,
             CachedSecret::Live(Checked {
-                agent: kept,
+                agent: cached_agent,
                 ..checked.clone()
             }),
         );
@@ -455,17 +478,17 @@ impl Authenticator {
         &self,
         hash: &SecretHash,
         is_locked_out: bool,
-        wants_agent: bool,
-        from: IpAddr,
+        needs_agent_record: bool,
+        client_ip: IpAddr,
     ) -> Option<SecretLookup> {
         match self.memory.recall(hash) {
             Some(CachedSecret::Ended(end)) => end
                 .holds_at(self.core.environment.now())
                 .then_some(SecretLookup::Ended(end)),
             Some(CachedSecret::Live(checked)) => {
-                let is_enough =
-                    (is_locked_out || !wants_agent) && self.is_recent(&checked, wants_agent, from);
-                is_enough.then_some(SecretLookup::Live(checked))
+                let can_use_cache = (is_locked_out || !needs_agent_record)
+                    && self.is_recent(&checked, needs_agent_record, client_ip);
+                can_use_cache.then_some(SecretLookup::Live(checked))
             }
             None => (is_locked_out && self.memory.is_stranger(hash, self.now_ms()))
                 .then_some(SecretLookup::Nobodys),
@@ -473,7 +496,7 @@ impl Authenticator {
     }
 
     /// Whether a cached check is fresh enough to skip the store.
-    fn is_recent(&self, checked: &Checked, wants_agent: bool, from: IpAddr) -> bool {
+    fn is_recent(&self, checked: &Checked, needs_agent_record: bool, client_ip: IpAddr) -> bool {
         let Checked {
             credential,
             agent,
@@ -487,16 +510,20 @@ impl Authenticator {
             Owner::User(_) => None,
         };
 
-        let has_agent = agent.is_some() && *changes == self.core.online.changes();
+        let has_current_agent = agent.is_some() && *changes == self.core.online.changes();
+        let has_needed_data =
+            owner.is_none() || has_current_agent || (*may_act && !needs_agent_record);
+
         self.now_ms().saturating_sub(*at_ms) < RECENT_MS
             && credential.is_live(self.core.environment.now())
             && !self
                 .core
                 .connections
-                .has_ended(&self.principal_as(checked, owner, from))
-            && (owner.is_none() || has_agent || *may_act && !wants_agent)
+                .has_ended(&self.principal_as(checked, owner, client_ip))
+            && has_needed_data
     }
 
+    /// Reads an agent. Returns `None` if the agent does not exist, or is suspended or banned.
     async fn agent(&self, id: AgentId) -> Result<Option<Arc<Agent>>, Refusal> {
         match self.core.agents.get(id).await {
             Ok(agent) => Ok(Some(Arc::new(agent)).filter(|agent| agent.status.may_connect())),
@@ -506,24 +533,27 @@ impl Authenticator {
     }
 
     /// Counts an unknown secret that was looked up elsewhere. Fails if the address is locked out.
-    pub fn refuse_guess(&self, from: IpAddr, why: &'static str) -> Result<(), Refusal> {
-        self.tell(from, None, why);
+    pub fn refuse_guess(&self, client_ip: IpAddr, why: &'static str) -> Result<(), Refusal> {
+        self.tell(client_ip, None, why);
         let now_ms = self.now_ms();
-        self.guesses.failed(from, now_ms);
-        self.guesses
-            .lockout(from, now_ms)
-            .map_or(Ok(()), |lockout| Err(lockout.refusal(now_ms)))
+        self.guesses.failed(client_ip, now_ms);
+
+        match self.guesses.lockout(client_ip, now_ms) {
+            Some(lockout) => Err(lockout.refusal(now_ms)),
+            None => Ok(()),
+        }
     }
 
-    /// Logs the reason for a rejection, rate-limited. Clients get less detail.
-    pub fn tell(&self, from: IpAddr, credential: Option<CredentialId>, why: &'static str) {
+    /// Logs why access was denied, at a limited rate. The log has more detail than the client's
+    /// error.
+    pub fn tell(&self, client_ip: IpAddr, credential: Option<CredentialId>, why: &'static str) {
         if self
             .told
-            .take((limit_key(from), credential, why), self.now_ms())
+            .take((limit_key(client_ip), credential, why), self.now_ms())
             .is_ok()
         {
             let credential = credential.map(|id| id.to_string());
-            tracing::info!(address = %from, credential, why, "refused access");
+            tracing::info!(address = %client_ip, credential, why, "refused access");
         }
     }
 
@@ -531,21 +561,26 @@ impl Authenticator {
         self.core.environment.monotonic_ms()
     }
 
-    /// Makes a credential and its secret; neither is stored yet.
+    /// Creates a credential and its secret. The caller has to store the credential.
     #[must_use]
-    pub fn issue(&self, kind: CredentialKind, owner: Owner, terms: Terms) -> (Credential, Secret) {
+    pub fn issue(
+        &self,
+        kind: CredentialKind,
+        owner: Owner,
+        options: Terms,
+    ) -> (Credential, Secret) {
         let environment = &self.core.environment;
         let now = environment.now();
         let credential = Credential {
             id: CredentialId::new(now, environment.id_entropy()),
             kind,
             owner,
-            parent: terms.parent,
-            made_by: terms.made_by,
-            label: terms.label,
-            scopes: terms.scopes,
+            parent: options.parent,
+            made_by: options.made_by,
+            label: options.label,
+            scopes: options.scopes,
             created_at: now,
-            expires_at: terms.expires_at,
+            expires_at: options.expires_at,
             revoked_at: None,
         };
         (credential, Secret::generate(kind, environment.random()))
@@ -586,17 +621,19 @@ fn not_theirs() -> Refusal {
     Refusal::saying(ErrorCode::Forbidden, message)
 }
 
-/// An empty value selects no agent.
+/// Trims the id of the requested agent, and treats an empty value as absent.
 #[must_use]
-pub fn chosen(choice: Option<&str>) -> Option<&str> {
-    choice.map(str::trim).filter(|choice| !choice.is_empty())
+pub fn chosen(requested_agent: Option<&str>) -> Option<&str> {
+    requested_agent
+        .map(str::trim)
+        .filter(|requested_agent| !requested_agent.is_empty())
 }
 
-/// An agent may select only itself.
-fn check_choice(choice: Option<&str>, id: AgentId) -> Result<(), Refusal> {
-    match chosen(choice) {
+/// Rejects an agent key that asks to act as a different agent.
+fn check_choice(requested_agent: Option<&str>, id: AgentId) -> Result<(), Refusal> {
+    match chosen(requested_agent) {
         None => Ok(()),
-        Some(choice) if choice.parse() == Ok(id) => Ok(()),
+        Some(requested_agent) if requested_agent.parse() == Ok(id) => Ok(()),
         Some(_) => Err(not_theirs()),
     }
 }

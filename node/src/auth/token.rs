@@ -1,4 +1,5 @@
-//! Signs and verifies peer tokens: HS256 with the secret of the key named by `kid`.
+//! Signs and verifies the JWTs of realtime clients and end users. They use HS256, with the secret
+//! of the key that the `kid` header identifies.
 
 use jsonwebtoken::{
     Algorithm, DecodingKey, EncodingKey, Header, Validation, decode, decode_header, encode,

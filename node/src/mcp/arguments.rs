@@ -1,5 +1,5 @@
-//! Arguments of the MCP tools. Emitting a chunk and ending a task reuse the types of REST and
-//! channels.
+//! The arguments of the MCP tools. The tools that emit a chunk or end a task are not covered here,
+//! because they reuse the request types of the REST and WebSocket APIs.
 
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::unknown_fields::read;

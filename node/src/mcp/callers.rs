@@ -1,5 +1,5 @@
-//! The tools for whoever gives work: discovering agents, conversing, and waiting for, answering and
-//! cancelling tasks.
+//! The MCP tools for an agent that submits tasks. They discover agents, manage conversations, and
+//! wait for, answer or cancel tasks.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -158,12 +158,12 @@ pub(super) async fn call(
     caller: &Caller,
     name: &str,
     arguments: &str,
-    gone: &CancellationToken,
+    request_cancelled: &CancellationToken,
 ) -> Outcome {
     let agent = caller.acting()?;
     let request = match name {
         "discover_agents" => return discover(app, caller, arguments).await,
-        "wait_task" => return wait(app, caller, arguments, gone).await,
+        "wait_task" => return wait(app, caller, arguments, request_cancelled).await,
         "list_conversations" => AgentRequest::ListConversations,
         "get_conversation" => AgentRequest::GetConversation,
         "update_conversation" => AgentRequest::UpdateConversation,
@@ -202,7 +202,12 @@ async fn discover(app: &App, caller: &Caller, arguments: &str) -> Outcome {
     Ok(Json::of(&BTreeMap::from([("agents", agents)])))
 }
 
-async fn wait(app: &App, caller: &Caller, arguments: &str, gone: &CancellationToken) -> Outcome {
+async fn wait(
+    app: &App,
+    caller: &Caller,
+    arguments: &str,
+    request_cancelled: &CancellationToken,
+) -> Outcome {
     #[derive(Deserialize)]
     struct Wait {
         wait_seconds: Option<f64>,
@@ -214,25 +219,28 @@ async fn wait(app: &App, caller: &Caller, arguments: &str, gone: &CancellationTo
         parts: Option<Json>,
     }
 
-    let id = id::<OfTask, _>(arguments)?;
+    let task_id = id::<OfTask, _>(arguments)?;
     let seconds = read::<Wait>(arguments)?
         .wait_seconds
         .unwrap_or(WAIT_SECONDS_MAX)
         .clamp(0.0, WAIT_SECONDS_MAX);
     app.core.cluster_usage.may_open_stream(&caller.principal)?;
 
-    let waiting =
+    let wait_guard =
         app.core
             .connections
             .waiting(&caller.principal, "task", app.closing.child_token());
     tokio::select! {
-        followed = until_end_or_question(app, caller, id) => followed?,
-        () = tokio::time::sleep(Duration::from_secs_f64(seconds)) => {}
-        () = gone.cancelled() => {}
-        () = waiting.ended().cancelled() => return Err(if app.closing.is_cancelled() { ErrorCode::Draining } else { ErrorCode::Unauthenticated }.into()),
+            followed = until_end_or_question(app, caller, task_id) => followed?,
+            () = tokio::time::sleep(Duration::from_secs_f64(seconds)) => {}
+            () = request_cancelled.cancelled() => {}
+    () = wait_guard.ended().cancelled() => {
+        let code = if app.closing.is_cancelled() { ErrorCode::Draining } else { ErrorCode::Unauthenticated };
+        return Err(code.into());
     }
+        }
 
-    let (task, _) = visible(app, caller, id).await?;
+    let (task, _) = visible(app, caller, task_id).await?;
     let parts = app.core.conversations.parts_of(&task).await?;
     Ok(Json::of(&WithParts {
         task: shown(caller, &task),
@@ -240,46 +248,37 @@ async fn wait(app: &App, caller: &Caller, arguments: &str, gone: &CancellationTo
     }))
 }
 
-async fn until_end_or_question(app: &App, caller: &Caller, id: TaskId) -> Result<(), Refused> {
-    let who = app
+/// Follows the task's stream until the task ends or needs an answer to a question.
+async fn until_end_or_question(app: &App, caller: &Caller, task_id: TaskId) -> Result<(), Refused> {
+    let reader = app
         .core
         .tasks
         .access
-        .as_reader(Requester::Account(&caller.principal), id)
+        .as_reader(Requester::Account(&caller.principal), task_id)
         .await?;
 
-    let mut batches = app
-        .core
-        .streams
-        .follow(
-            ReaderOptions {
-                who,
-                after: None,
-                reads_parts: true,
-                generation: None,
-            },
-            id,
-        )
-        .await?
-        .boxed();
+    let options = ReaderOptions {
+        who: reader,
+        after: None,
+        reads_parts: true,
+        generation: None,
+    };
+    let mut batches = app.core.streams.follow(options, task_id).await?.boxed();
 
-    let may_ask = |event: &StreamEvent| match event {
+    // A question appears in the stream as a `Wait` part. It may also have been asked before this
+    // reader joined.
+    let may_signal_question = |event: &StreamEvent| match event {
         StreamEvent::Chunk { body, .. } => Header::of(body).kind == PartKind::Wait,
         other => matches!(other, StreamEvent::Joined { .. }),
     };
 
     while let Some(events) = batches.next().await {
-        if events.iter().any(may_ask)
-            && app
-                .core
-                .tasks
-                .queries
-                .get_without_input(id)
-                .await?
-                .view()
-                .input_needed
-                == Some(true)
-        {
+        if !events.iter().any(may_signal_question) {
+            continue;
+        }
+
+        let task = app.core.tasks.queries.get_without_input(task_id).await?;
+        if task.view().input_needed == Some(true) {
             break;
         }
     }

@@ -1,5 +1,6 @@
-//! Validates JSON-RPC messages before `rmcp` reads them, and answers those that it would reject in
-//! plain text or contrary to the protocol.
+//! Validates JSON-RPC messages before the `rmcp` crate parses them, and builds JSON-RPC errors.
+//! Left alone, `rmcp` would reject some invalid messages in plain text, or with an error that the
+//! protocol does not allow.
 
 use std::borrow::Cow;
 
@@ -71,7 +72,8 @@ pub enum Kind {
     Initialize,
     /// The message calls a tool.
     Call,
-    /// An unsupported method within a session. Without a session it is rejected immediately.
+    /// The message calls an unsupported method, in a protocol version that has sessions. In the
+    /// stateless versions, such a message is rejected during validation.
     Unknown,
     Other,
 }
@@ -125,12 +127,13 @@ pub struct Rejected {
     pub message: &'static str,
 }
 
-/// The original of a body that may contain lone surrogates, which `rmcp` rejects.
+/// The original request body. It is saved when lone UTF-16 surrogates, which `rmcp` rejects, had to
+/// be removed from the body.
 #[derive(Clone)]
 pub(super) struct AsSent(Bytes);
 
 impl AsSent {
-    /// The arguments of the tool that it calls.
+    /// Returns the raw arguments of the tool call in the body.
     pub fn arguments(&self) -> Option<&str> {
         #[derive(Deserialize)]
         struct Message<'a> {
@@ -151,18 +154,19 @@ pub(super) fn check(
     generation: McpGeneration,
     depth_max: usize,
 ) -> Result<Kind, Box<Response<Body>>> {
-    let (kind, clean) = read(request.body(), generation, depth_max).map_err(|rejected| {
-        let Rejected {
-            status,
-            id,
-            code,
-            message,
-        } = rejected;
-        Box::new(error(status, id.as_deref(), code, message))
-    })?;
-    if let Some(clean) = clean {
-        let sent = std::mem::replace(request.body_mut(), clean);
-        request.extensions_mut().insert(AsSent(sent));
+    let (kind, normalized_body) =
+        read(request.body(), generation, depth_max).map_err(|rejected| {
+            let Rejected {
+                status,
+                id,
+                code,
+                message,
+            } = rejected;
+            Box::new(error(status, id.as_deref(), code, message))
+        })?;
+    if let Some(normalized_body) = normalized_body {
+        let original_body = std::mem::replace(request.body_mut(), normalized_body);
+        request.extensions_mut().insert(AsSent(original_body));
     }
 
     if kind == Kind::Call
@@ -174,13 +178,8 @@ pub(super) fn check(
 }
 
 fn arguments(body: &[u8]) -> Option<Arguments> {
-    let call: Call<'_> = serde_json::from_str(
-        serde_json::from_slice::<Envelope<'_>>(body)
-            .ok()?
-            .params?
-            .get(),
-    )
-    .ok()?;
+    let envelope: Envelope<'_> = serde_json::from_slice(body).ok()?;
+    let call: Call<'_> = serde_json::from_str(envelope.params?.get()).ok()?;
     call.arguments
         .map(|arguments| Arguments(Json::from_raw(arguments)))
 }
@@ -261,14 +260,14 @@ fn classify(envelope: &Envelope<'_>, generation: McpGeneration) -> Result<Kind, 
         })
     };
 
-    let id_fits = envelope.id.is_none_or(|id| {
+    let has_valid_id = envelope.id.is_none_or(|id| {
         let text = id.get();
         text.starts_with('"') || text.parse::<i64>().is_ok()
     });
-    let is_answer = envelope.result.is_some() || envelope.error.is_some();
+    let is_response = envelope.result.is_some() || envelope.error.is_some();
     if envelope.jsonrpc.as_deref() != Some("2.0")
-        || !id_fits
-        || envelope.method.is_none() && !is_answer
+        || !has_valid_id
+        || envelope.method.is_none() && !is_response
     {
         return refuse(
             StatusCode::BAD_REQUEST,
@@ -283,15 +282,15 @@ fn classify(envelope: &Envelope<'_>, generation: McpGeneration) -> Result<Kind, 
     };
 
     // Notifications get no response, even for unknown methods.
-    let is_notice = envelope.id.is_none() && method != "initialize";
-    let is_served = is_notice
+    let is_notification = envelope.id.is_none() && method != "initialize";
+    let is_supported = is_notification
         || SERVED
             .iter()
             .any(|(name, generations)| *name == method && generations.contains(&generation));
 
     match (method, generation) {
-        _ if !is_served && generation == McpGeneration::Sessions => Ok(Kind::Unknown),
-        _ if !is_served => refuse(
+        _ if !is_supported && generation == McpGeneration::Sessions => Ok(Kind::Unknown),
+        _ if !is_supported => refuse(
             StatusCode::NOT_FOUND,
             envelope.id,
             METHOD_NOT_FOUND,
@@ -373,7 +372,7 @@ pub(super) fn refused(refusal: &Refusal) -> Response<Body> {
     let message = refusal
         .message
         .as_ref()
-        .map_or_else(|| reason.to_owned(), |said| format!("{reason}: {said}"));
+        .map_or_else(|| reason.to_owned(), |detail| format!("{reason}: {detail}"));
 
     let data = refusal.response();
     with_advice(
@@ -421,8 +420,8 @@ fn error(status: StatusCode, id: Option<&RawValue>, code: i32, message: &str) ->
     answer(status, &Answer::new(id, code, message, None))
 }
 
-fn answer(status: StatusCode, answer: &Answer<'_>) -> Response<Body> {
-    let mut response = Response::new(Body::from(Json::of(answer).bytes()));
+fn answer(status: StatusCode, error_response: &Answer<'_>) -> Response<Body> {
+    let mut response = Response::new(Body::from(Json::of(error_response).bytes()));
     *response.status_mut() = status;
     response
         .headers_mut()

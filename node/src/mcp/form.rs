@@ -16,18 +16,18 @@ const BOTH: HeaderValue = HeaderValue::from_static("application/json, text/event
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Form {
     Json,
-    /// An event stream, whose last event is the answer.
+    /// An event stream, whose last event is the JSON-RPC response.
     Events,
 }
 
 /// Picks the format from `Accept`; `None` if neither is acceptable. A client gets events only if it
 /// lists them or accepts nothing else: `*/*` suggests a simple client.
 fn wanted(method: &Method, headers: &HeaderMap) -> Option<Form> {
-    let said = headers
+    let accept_values = headers
         .get_all(ACCEPT)
         .iter()
         .filter_map(|value| value.to_str().ok());
-    let mut ranges: Vec<String> = said
+    let mut ranges: Vec<String> = accept_values
         .flat_map(|value| value.split(','))
         .filter(|range| !is_excluded(range))
         .map(|range| {
@@ -49,7 +49,7 @@ fn wanted(method: &Method, headers: &HeaderMap) -> Option<Form> {
         ranges.push("*/*".to_owned());
     }
 
-    let takes = |names: &[&str]| {
+    let accepts_any = |names: &[&str]| {
         names
             .iter()
             .any(|name| ranges.iter().any(|range| range == name))
@@ -57,13 +57,13 @@ fn wanted(method: &Method, headers: &HeaderMap) -> Option<Form> {
 
     // A GET can only be answered with an event stream.
     let only_events = method == Method::GET;
-    if takes(&[EVENTS]) || only_events && takes(&["text/*", "*/*"]) {
+    if accepts_any(&[EVENTS]) || only_events && accepts_any(&["text/*", "*/*"]) {
         return Some(Form::Events);
     }
-    if !only_events && takes(&[JSON, "application/*", "*/*"]) {
+    if !only_events && accepts_any(&[JSON, "application/*", "*/*"]) {
         return Some(Form::Json);
     }
-    (!only_events && takes(&["text/*"])).then_some(Form::Events)
+    (!only_events && accepts_any(&["text/*"])).then_some(Form::Events)
 }
 
 /// Whether a media range is excluded by `q=0`.
@@ -81,11 +81,11 @@ fn is_excluded(range: &str) -> bool {
 /// Picks the format and rewrites `Accept` for rmcp. A request that accepts neither is left for rmcp
 /// to reject.
 pub(super) fn choose(method: &Method, headers: &mut HeaderMap) -> Form {
-    let wanted = wanted(method, headers);
-    if wanted.is_some() {
+    let preferred = wanted(method, headers);
+    if preferred.is_some() {
         headers.insert(ACCEPT, BOTH);
     }
-    wanted.unwrap_or(Form::Events)
+    preferred.unwrap_or(Form::Events)
 }
 
 pub(super) fn is_stream(headers: &HeaderMap) -> bool {
@@ -94,10 +94,11 @@ pub(super) fn is_stream(headers: &HeaderMap) -> bool {
         .is_some_and(|value| value.as_bytes().starts_with(EVENTS.as_bytes()))
 }
 
-/// Converts a POST's response to `form`: awaits a stream's last event, or wraps JSON in an event.
-pub(super) async fn fit(response: Response<Body>, form: Form) -> Response<Body> {
+/// Converts the response to a POST to `format`. It either waits for the last event of a stream, or
+/// wraps JSON in an event.
+pub(super) async fn fit(response: Response<Body>, format: Form) -> Response<Body> {
     let is_stream = is_stream(response.headers());
-    if !response.status().is_success() || is_stream == (form == Form::Events) {
+    if !response.status().is_success() || is_stream == (format == Form::Events) {
         return response;
     }
 
@@ -114,15 +115,15 @@ pub(super) async fn fit(response: Response<Body>, form: Form) -> Response<Body> 
     }
 
     let text = String::from_utf8_lossy(&bytes);
-    let (kind, body) = match form {
+    let (content_type, body) = match format {
         Form::Events => (EVENTS, format!("event: message\ndata: {text}\n\n")),
         Form::Json => match answer_in(&text) {
-            Some(answer) => (JSON, answer.to_owned()),
+            Some(json) => (JSON, json.to_owned()),
             None => return envelope::unanswered(),
         },
     };
     head.headers
-        .insert(CONTENT_TYPE, HeaderValue::from_static(kind));
+        .insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
     Response::from_parts(head, Body::from(body))
 }
 

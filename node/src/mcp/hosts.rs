@@ -16,7 +16,7 @@ const LOGGED_CHARS_MAX: usize = 100;
 pub(super) struct Hosts {
     /// Empty allows any host.
     names: Vec<String>,
-    /// When a refusal may be logged again.
+    /// The time from which another rejection may be logged.
     quiet_until_ms: AtomicU64,
 }
 
@@ -67,15 +67,15 @@ impl Hosts {
     }
 
     fn has(&self, host: &str) -> bool {
-        // Without the port; a literal IPv6 address keeps its brackets.
-        let bare = match host.rfind(':') {
+        // Strip the port. A literal IPv6 address keeps its brackets.
+        let host_name = match host.rfind(':') {
             Some(colon) if !host[colon..].contains(']') => &host[..colon],
             _ => host,
         };
-        let bare = bare.trim_end_matches('.');
+        let host_name = host_name.trim_end_matches('.');
         self.names.iter().any(|name| match name.strip_prefix('*') {
-            Some(end) => end.starts_with('.') && bare.ends_with(end),
-            None => name == bare || name == host,
+            Some(suffix) => suffix.starts_with('.') && host_name.ends_with(suffix),
+            None => name == host_name || name == host,
         })
     }
 }

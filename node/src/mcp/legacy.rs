@@ -1,6 +1,7 @@
-//! The older HTTP+SSE transport (2024-11-05): the first event of a stream names where to POST, and
-//! POSTs are answered on the stream. A session lasts as long as its stream; a client that opens
-//! another simply continues there.
+//! MCP's older HTTP+SSE transport (2024-11-05). The client opens an event stream, whose first event
+//! gives the endpoint to which the client POSTs its messages. The responses arrive on the stream. A
+//! session lasts as long as its stream, but a client that opens a new stream can continue without
+//! initialising again.
 //!
 //! The endpoint is an absolute path, because SDKs resolve relative ones differently. A proxy that
 //! serves the node under a prefix passes it in `X-Forwarded-Prefix`.
@@ -60,7 +61,7 @@ struct LegacySession {
     outbound: mpsc::WeakSender<ServerJsonRpcMessage>,
 }
 
-/// The stream's side of a session.
+/// The part of a session that the event stream owns. Dropping it ends the session.
 struct Stream {
     sessions: Arc<LegacySessions>,
     id: String,
@@ -106,7 +107,7 @@ impl LegacySessions {
         let id = hex(&self.app.core.environment.random::<16>());
         let (inbound, from_client) = mpsc::channel::<ClientJsonRpcMessage>(MESSAGES_MAX);
         let (to_client, outbound) = mpsc::channel::<ServerJsonRpcMessage>(MESSAGES_MAX);
-        let appearance = match shows(&caller.principal) {
+        let online_guard = match shows(&caller.principal) {
             Some(agent) => appear(&self.app, agent).await,
             None => None,
         };
@@ -120,7 +121,7 @@ impl LegacySessions {
         self.sessions.lock().insert(id.clone(), session);
 
         let service = CancellationToken::new();
-        let tools = AgentTools::new(self.app.clone(), appearance.is_some());
+        let tools = AgentTools::new(self.app.clone(), online_guard.is_some());
         spawn(tools, transport(from_client, to_client), service.clone());
         let endpoint = format!(
             "event: endpoint\ndata: {}{MESSAGES_PATH}{id}\n\n",
@@ -132,7 +133,7 @@ impl LegacySessions {
             id,
             outbound,
             service,
-            _appearance: appearance,
+            _appearance: online_guard,
         };
         let messages = stream::unfold(stream, |mut stream| async {
             Some((stream.next().await?, stream))
@@ -161,7 +162,7 @@ impl LegacySessions {
             return refused(&ErrorCode::MethodNotAllowed.into());
         }
 
-        let (begun, inbound, outbound) = match self.sessions.lock().get(id) {
+        let (is_initialized, inbound, outbound) = match self.sessions.lock().get(id) {
             // Another agent's session is indistinguishable from a missing one.
             Some(session) if Some(session.agent) == caller.principal.agent => (
                 session.begun.clone(),
@@ -199,16 +200,17 @@ impl LegacySessions {
             return unreadable();
         };
 
-        // Held until the message is queued, so that nothing overtakes the opening message.
-        let mut begun = begun.lock();
-        if !*begun && begins(&message) {
+        // The lock is held until the message is queued, so that no other message overtakes the
+        // opening message.
+        let mut is_initialized = is_initialized.lock();
+        if !*is_initialized && begins(&message) {
             if is_resumed(&message)
-                && let Some(opening) = opening(VERSION, parts.clone())
-                && let Err(full) = inbound.try_send(opening)
+                && let Some(initialize) = opening(VERSION, parts.clone())
+                && let Err(full) = inbound.try_send(initialize)
             {
                 return taken(Err::<(), _>(full));
             }
-            *begun = true;
+            *is_initialized = true;
         }
 
         // Attach the request head, as Streamable HTTP does.

@@ -1,4 +1,4 @@
-//! The tools for messages between agents.
+//! The MCP tools for sending messages to other agents, and for reading one's own mailbox.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -22,8 +22,8 @@ use crate::http::answer::Refused;
 
 const MESSAGES_DEFAULT: usize = 10;
 
-fn message_arguments(more: &Value) -> Value {
-    with_id("message_id", "The id from wait_messages.", more)
+fn message_arguments(extra_properties: &Value) -> Value {
+    with_id("message_id", "The id from wait_messages.", extra_properties)
 }
 
 pub(super) const TOOLS: &[Entry] = &[
@@ -59,7 +59,8 @@ pub(super) const TOOLS: &[Entry] = &[
                 },
             })
         },
-        // It marks messages as delivered, which uses up those that are sent at most once.
+        // The tool marks messages as delivered, so a message with at-most-once delivery is never
+        // returned again.
         changes: true,
     },
     Entry {
@@ -93,20 +94,20 @@ pub(super) async fn call(
     caller: &Caller,
     name: &str,
     arguments: &str,
-    gone: &CancellationToken,
+    request_cancelled: &CancellationToken,
 ) -> Outcome {
     let verdict = match name {
         "send_message" => {
             let request = read(arguments)?;
-            let (reply, answer) = Reply::channel();
+            let (reply, response) = Reply::channel();
             app.core
                 .messages
                 .send(&caller.principal, request, None, reply)
                 .await;
-            return Ok(Json::of(&answer.await?));
+            return Ok(Json::of(&response.await?));
         }
         "wait_messages" => {
-            let messages = wait(app, caller, read(arguments)?, gone).await?;
+            let messages = wait(app, caller, read(arguments)?, request_cancelled).await?;
             let messages: Vec<Json> = messages.iter().map(Message::push).collect();
             return Ok(Json::of(&BTreeMap::from([("messages", messages)])));
         }
@@ -114,21 +115,21 @@ pub(super) async fn call(
         _ => Verdict::rejected(read::<Rejection>(arguments)?.reason, &app.config.limits)?,
     };
 
-    let agent = caller.acting()?.id;
-    let message = id::<OfMessage, _>(arguments)?;
-    let (reply, answer) = Reply::channel();
+    let agent_id = caller.acting()?.id;
+    let message_id = id::<OfMessage, _>(arguments)?;
+    let (reply, response) = Reply::channel();
     app.core
         .messages
-        .settle(agent, message, verdict, reply)
+        .settle(agent_id, message_id, verdict, reply)
         .await;
-    Ok(status_of(&answer.await?))
+    Ok(status_of(&response.await?))
 }
 
 async fn wait(
     app: &App,
     caller: &Caller,
     request: Wait,
-    gone: &CancellationToken,
+    request_cancelled: &CancellationToken,
 ) -> Result<Vec<Message>, Refused> {
     let agent = caller.acting()?.id;
     let seconds = request
@@ -142,7 +143,7 @@ async fn wait(
         .max(1);
 
     app.core.cluster_usage.may_open_stream(&caller.principal)?;
-    let waiting =
+    let wait_guard =
         app.core
             .connections
             .waiting(&caller.principal, "messages", app.closing.child_token());
@@ -156,8 +157,8 @@ async fn wait(
             .store_permit(caller.principal.tenant, Some(0), now_ms)
             .await?;
 
-        // The deadline must not cancel a fetch, which may have used up a message that is sent at
-        // most once.
+        // The deadline must not cancel a fetch. The fetch may already have marked an at-most-once
+        // message as delivered, and that message would be lost.
         let messages = receiver.fetch(limit).await?;
         drop(permit);
         if !messages.is_empty() {
@@ -166,11 +167,11 @@ async fn wait(
 
         tokio::select! {
             biased;
-            () = waiting.ended().cancelled() => {
+            () = wait_guard.ended().cancelled() => {
                 let code = if app.closing.is_cancelled() { ErrorCode::Draining } else { ErrorCode::Unauthenticated };
                 return Err(code.into());
             }
-            () = gone.cancelled() => return Ok(messages),
+            () = request_cancelled.cancelled() => return Ok(messages),
             () = &mut deadline => return Ok(messages),
             () = receiver.news() => {}
         }

@@ -1,6 +1,9 @@
-//! MCP for agents: Streamable HTTP at `/mcp` (with sessions up to protocol version 2025-11-25,
-//! without in 2026-07-28), and the older HTTP+SSE transport at `/mcp/sse`. `/mcp/tools/<targets>`
-//! is a door with one tool for each target.
+//! The Model Context Protocol (MCP) server for agents.
+//!
+//! * `/mcp` serves Streamable HTTP, with sessions up to protocol version 2025-11-25, and without
+//!   sessions from 2026-07-28 on.
+//! * `/mcp/sse` serves the older HTTP+SSE transport.
+//! * `/mcp/tools/<targets>` offers one tool for each capability or agent that the path lists.
 //!
 //! The `rmcp` crate implements the protocol. This module adds authentication, origin and host
 //! checks, JSON-RPC errors, and session ownership and expiry.
@@ -60,7 +63,7 @@ use crate::http::needs::{self, Needs, Output};
 use crate::http::peer::Origin;
 use crate::http::routes::Routes;
 
-/// Marks the response to a call that waits on purpose.
+/// Marks the response to a long-polling tool call, whose duration is intentional.
 #[derive(Clone, Copy)]
 pub struct Waited;
 
@@ -96,7 +99,7 @@ pub fn routes(routes: Routes, app: &Arc<App>) -> Routes {
         }))
     };
 
-    // Tool calls take their own store permits.
+    // The routes take no permit for store access, because each tool call takes its own.
     targets::routes(routes, &mcp)
         .area(
             "mcp",
@@ -141,13 +144,13 @@ impl Mcp {
     }
 
     async fn serve(&self, mut request: Request<Bytes>, endpoint: Endpoint) -> Response<Body> {
-        let waits = request.body().len() <= SMALL_BYTES && may_wait(request.body());
-        let share = AnswerShare::default();
-        request.extensions_mut().insert(share.clone());
-        // rmcp runs tools in tasks of its own.
+        let is_long_poll = request.body().len() <= SMALL_BYTES && may_wait(request.body());
+        let response_permit = AnswerShare::default();
+        request.extensions_mut().insert(response_permit.clone());
+        // rmcp runs tools in separate Tokio tasks, so the span has to travel with the request.
         request.extensions_mut().insert(Span::current());
-        let mut response = share.attach(Box::pin(self.route(request, endpoint)).await);
-        if waits {
+        let mut response = response_permit.attach(Box::pin(self.route(request, endpoint)).await);
+        if is_long_poll {
             response.extensions_mut().insert(Waited);
         }
         response
@@ -166,14 +169,16 @@ impl Mcp {
 
         let generation = generation_of(request.headers());
         let method = request.method().clone();
-        let form = form::choose(&method, request.headers_mut());
+        let format = form::choose(&method, request.headers_mut());
         let response = match self.streamable(&mut request, generation, &caller).await {
             // A request without a session goes on to rmcp, which rejects it.
             Ok((Kind::Unknown, Some(_))) => envelope::unknown_method(request.body()),
-            Ok((kind, session)) => return self.handle(request, kind, form, session, &caller).await,
+            Ok((kind, session)) => {
+                return self.handle(request, kind, format, session, &caller).await;
+            }
             Err(response) => return *response,
         };
-        form::fit(response, form).await
+        form::fit(response, format).await
     }
 
     /// Classifies a Streamable HTTP request and finds its session. The error is the response to
@@ -194,6 +199,7 @@ impl Mcp {
         } else {
             Kind::Other
         };
+
         let mut session = None;
         if generation == McpGeneration::Stateless {
             request.headers_mut().remove(SESSION_ID);
@@ -210,8 +216,8 @@ impl Mcp {
         }
 
         // Check the limit before opening a session or stream.
-        let stays = kind == Kind::Initialize || request.method() == Method::GET;
-        if stays {
+        let opens_session_or_stream = kind == Kind::Initialize || request.method() == Method::GET;
+        if opens_session_or_stream {
             self.app
                 .core
                 .cluster_usage
@@ -226,26 +232,24 @@ impl Mcp {
         &self,
         mut request: Request<Bytes>,
         kind: Kind,
-        form: Form,
+        format: Form,
         session: Option<Arc<Session>>,
         caller: &Caller,
     ) -> Response<Body> {
-        let opened = Opened::default();
+        let new_session = Opened::default();
         if kind == Kind::Initialize {
-            request.extensions_mut().insert(opened.clone());
+            request.extensions_mut().insert(new_session.clone());
         }
 
-        let id = request
+        let session_id = request
             .headers()
             .get(SESSION_ID)
-            .and_then(|id| id.to_str().ok())
+            .and_then(|value| value.to_str().ok())
             .map(str::to_owned);
-        if let Some(Ok(inner)) = id
-            .as_deref()
-            .and_then(resuming::inner)
-            .map(HeaderValue::from_str)
-        {
-            request.headers_mut().insert(SESSION_ID, inner);
+        // Clients see a longer session id, which contains the id that rmcp knows.
+        let rmcp_id = session_id.as_deref().and_then(resuming::inner);
+        if let Some(Ok(rmcp_id)) = rmcp_id.map(HeaderValue::from_str) {
+            request.headers_mut().insert(SESSION_ID, rmcp_id);
         }
 
         let method = request.method().clone();
@@ -254,31 +258,39 @@ impl Mcp {
             .handle(request.map(Full::new))
             .await
             .map(Body::new);
-        let inner = response
+
+        let new_rmcp_id = response
             .headers()
             .get(SESSION_ID)
-            .and_then(|id| id.to_str().ok());
-        if let Some(Ok(id)) = inner
-            .and_then(|inner| self.sessions.keep(inner, &opened))
-            .map(HeaderValue::try_from)
+            .and_then(|value| value.to_str().ok());
+        if let Some(new_rmcp_id) = new_rmcp_id
+            && let Some(public_id) = self.sessions.keep(new_rmcp_id, &new_session)
+            && let Ok(header_value) = HeaderValue::try_from(public_id)
         {
-            response.headers_mut().insert(SESSION_ID, id);
+            response.headers_mut().insert(SESSION_ID, header_value);
         }
 
-        if let (&Method::DELETE, true, Some(id)) = (&method, response.status().is_success(), id) {
-            self.sessions.close(&id).await;
+        if method == Method::DELETE
+            && response.status().is_success()
+            && let Some(session_id) = session_id
+        {
+            self.sessions.close(&session_id).await;
             // rmcp returns 202, which clients treat as a failure.
             response = Response::new(Body::empty());
             *response.status_mut() = StatusCode::NO_CONTENT;
         }
 
         if method == Method::POST {
-            response = form::fit(response, form).await;
+            response = form::fit(response, format).await;
         }
 
         // Only the long-lived GET stream shows that the client is still present.
-        let follows = method == Method::GET;
-        self.ends_with_credential(response, caller, session.filter(|_| follows).as_ref())
+        let stream_session = if method == Method::GET {
+            session.as_ref()
+        } else {
+            None
+        };
+        self.ends_with_credential(response, caller, stream_session)
     }
 
     fn check_host_and_origin(&self, head: &Parts) -> Result<(), Refusal> {
@@ -307,19 +319,19 @@ impl Mcp {
         self.check_host_and_origin(&head)
             .map_err(|refusal| refuse(&refusal))?;
         let mut request = Request::from_parts(head, body);
-        let from = request
+        let origin = request
             .extensions()
             .get::<Origin>()
             .cloned()
             .ok_or_else(|| refuse(&ErrorCode::Internal.into()))?;
 
-        let choice = request
+        let requested_agent = request
             .headers()
             .get("x-agent-id")
             .map(|value| value.to_str().unwrap_or("?"));
         let secret = presented_secret(request.headers());
-        let caller = self.app.auth.caller(secret.as_ref(), choice, from.address).await.map_err(|refusal| {
-            if self.app.auth.is_operator(secret.as_ref(), from.address) {
+        let caller = self.app.auth.caller(secret.as_ref(), requested_agent, origin.address).await.map_err(|refusal| {
+            if self.app.auth.is_operator(secret.as_ref(), origin.address) {
                 let message = "the operator token cannot act as an agent. Use an agent key, or a user token with the X-Agent-ID header";
                 return refuse(&Refusal::saying(ErrorCode::Unauthenticated, message));
             }
@@ -331,6 +343,7 @@ impl Mcp {
             .principal
             .require(Scope::Connect)
             .map_err(|refusal| refuse(&refusal))?;
+
         if let Err(refusal) = self
             .app
             .core
@@ -339,17 +352,17 @@ impl Mcp {
         {
             let in_session = endpoint == Endpoint::Streamable
                 && generation_of(request.headers()) == McpGeneration::Sessions;
-            let call = if in_session {
+            let jsonrpc_error = if in_session {
                 envelope::refused_call(request.body(), &refusal)
             } else {
                 None
             };
-            let Some(answer) = call else {
+            let Some(response) = jsonrpc_error else {
                 return Err(refuse(&refusal));
             };
 
-            let form = form::choose(&Method::POST, request.headers_mut());
-            return Err(Box::new(form::fit(answer, form).await));
+            let format = form::choose(&Method::POST, request.headers_mut());
+            return Err(Box::new(form::fit(response, format).await));
         }
 
         if self.app.core.is_draining() {
@@ -372,8 +385,8 @@ impl Mcp {
         }
 
         let (mut head, body) = response.into_parts();
-        let open = session.map(Session::open_stream);
-        let events = events_in(body, open);
+        let stream_guard = session.map(Session::open_stream);
+        let events = events_in(body, stream_guard);
         let stream = event_stream::respond(
             &self.app,
             &caller.principal,
@@ -387,11 +400,11 @@ impl Mcp {
     }
 }
 
-/// The events of rmcp's response. `held` is dropped with them.
-fn events_in<T>(body: Body, held: T) -> impl Stream<Item = Bytes> {
+/// Returns the events of rmcp's response body. `guard` lives until the returned stream is dropped.
+fn events_in<T>(body: Body, guard: T) -> impl Stream<Item = Bytes> {
     // rmcp emits only complete events.
     body.into_data_stream()
-        .scan(held, |_held, events| ready(events.ok()))
+        .scan(guard, |_guard, events| ready(events.ok()))
         .map(|events| match one_line(&events) {
             Cow::Borrowed(_) => events,
             Cow::Owned(escaped) => escaped.into(),
@@ -400,13 +413,14 @@ fn events_in<T>(body: Body, held: T) -> impl Stream<Item = Bytes> {
 
 fn service_config(app: &App) -> StreamableHttpServerConfig {
     StreamableHttpServerConfig::default()
-        // Checked here, for all transports.
+        // This module checks the host itself, for all transports.
         .disable_allowed_hosts()
         .with_sse_keep_alive(None)
         .with_cancellation_token(app.closing.child_token())
         .with_max_request_body_bytes(app.config.limits.http_body_bytes_max)
 }
 
+/// Returns whether the body calls a tool that can wait for something to happen.
 fn may_wait(body: &[u8]) -> bool {
     #[derive(Deserialize)]
     struct Call<'a> {
@@ -417,6 +431,7 @@ fn may_wait(body: &[u8]) -> bool {
     struct ToolName<'a> {
         name: &'a str,
     }
+
     serde_json::from_slice::<Call<'_>>(body)
         .is_ok_and(|call| ["claim_task", "wait_task", "wait_messages"].contains(&call.params.name))
 }

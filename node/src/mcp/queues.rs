@@ -1,4 +1,4 @@
-//! The tools for work queues.
+//! The MCP tools for work queues: submitting, claiming, renewing and releasing tasks.
 
 use muster_actors::services::requests::Keyed;
 use muster_protocol::base::json::{Json, read_object};
@@ -15,8 +15,10 @@ use crate::auth::Caller;
 use crate::rest::queues::{claim_for, release_for, renew_for};
 use crate::rest::tasks::NewTask;
 
-/// Clients time out after a minute.
+/// The longest wait of a tool call. It stays well below one minute, after which MCP clients time
+/// out.
 pub(super) const WAIT_SECONDS_MAX: f64 = 25.0;
+/// How long a claim lasts after the agent's last call for the task.
 const LEASE_MS: i64 = 300_000;
 
 pub(super) fn attempt() -> Value {
@@ -24,7 +26,7 @@ pub(super) fn attempt() -> Value {
 }
 
 /// Adds the arguments that renewing and releasing share.
-fn waiting_arguments(mut more: Value) -> Value {
+fn waiting_arguments(mut properties: Value) -> Value {
     let question = json!({
         "id": { "type": "string", "description": "Unique within the task." },
         "kind": { "type": "string", "enum": ["approval", "tool", "input"] },
@@ -34,16 +36,17 @@ fn waiting_arguments(mut more: Value) -> Value {
         "to": { "type": "string", "enum": ["client", "owner"] },
     });
 
-    more["attempt"] = attempt();
-    more["questions"] = json!({
+    properties["attempt"] = attempt();
+    properties["questions"] = json!({
         "type": "array",
         "description": "Questions for the client. Read the answers with get_history.",
         "items": { "type": "object", "required": ["id", "kind"], "properties": question },
     });
 
-    more["expires_ms"] = json!({ "type": "integer" });
-    more["checkpoint"] = json!({ "description": "Any JSON value, which the next attempt gets." });
-    task_arguments(&more)
+    properties["expires_ms"] = json!({ "type": "integer" });
+    properties["checkpoint"] =
+        json!({ "description": "Any JSON value, which the next attempt gets." });
+    task_arguments(&properties)
 }
 
 pub(super) const TOOLS: &[Entry] = &[
@@ -126,9 +129,9 @@ pub(super) async fn call(
     caller: &Caller,
     name: &str,
     arguments: &str,
-    gone: &CancellationToken,
+    request_cancelled: &CancellationToken,
 ) -> Outcome {
-    let task = || id::<OfTask, _>(arguments);
+    let parse_task_id = || id::<OfTask, _>(arguments);
     Ok(match name {
         "claim_task" => {
             let Claim {
@@ -145,14 +148,18 @@ pub(super) async fn call(
                 ..WorkRequest::default()
             };
 
-            let jobs = claim_for(app, caller, &request, gone, false).await?;
+            let jobs = claim_for(app, caller, &request, request_cancelled, false).await?;
             match jobs.first() {
                 Some(job) => app.core.tasks.assignments.of_claim(job).await?,
                 None => Json::of(&json!({ "task": null })),
             }
         }
-        "renew_task" => Json::of(&renew_for(app, caller, task()?, read(arguments)?).await?),
-        "release_task" => Json::of(&release_for(app, caller, task()?, read(arguments)?).await?),
+        "renew_task" => {
+            Json::of(&renew_for(app, caller, parse_task_id()?, read(arguments)?).await?)
+        }
+        "release_task" => {
+            Json::of(&release_for(app, caller, parse_task_id()?, read(arguments)?).await?)
+        }
         _ => {
             let Keyed { idempotency_key } = read_object(arguments)?;
             let task = app

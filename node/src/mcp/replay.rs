@@ -36,17 +36,19 @@ struct Event {
     id: EventId,
     stream: Arc<str>,
     message: ServerSseMessage,
-    /// The ids that it mentions.
+    /// The ids that appear in the message, which decide whether an erasure affects the event.
     subjects: HashSet<[u8; 16]>,
     bytes: usize,
 }
 
 impl Replay {
-    /// Empties the events that mention an erased task or agent. They stay as places to resume from.
+    /// Removes the content of every event that mentions an erased task or agent. The empty events
+    /// remain, so that clients can still resume from their ids.
     pub async fn forget_erased(self: Arc<Self>, mut erased: Receiver<Vec<[u8; 16]>>) {
         loop {
             let ids: Option<HashSet<_>> = match erased.recv().await {
                 Ok(ids) => Some(ids.into_iter().collect()),
+                // Some erased ids were missed, so every event has to be emptied.
                 Err(RecvError::Lagged(_)) => None,
                 Err(RecvError::Closed) => return,
             };
@@ -77,7 +79,7 @@ impl EventStore for Replay {
         stream_id: &str,
         event: &ServerSseMessage,
     ) -> Result<EventId, EventStoreError> {
-        // Unguessable, so knowing an id proves that the client received the event.
+        // The id is unguessable, so knowing it proves that the client received the event.
         let random: [u8; 16] = self.environment.random();
         let id = hex(&random);
         let text = event
@@ -94,9 +96,9 @@ impl EventStore for Replay {
         let subjects = ids_in(&text).collect();
         let mut message = event.clone();
         message.event_id = Some(id.clone());
-        let mut kept = self.kept.lock();
-        kept.bytes += bytes;
-        kept.events.push_back(Event {
+        let mut buffer = self.kept.lock();
+        buffer.bytes += bytes;
+        buffer.events.push_back(Event {
             id: id.clone(),
             stream: stream_id.into(),
             message,
@@ -104,11 +106,11 @@ impl EventStore for Replay {
             bytes,
         });
 
-        while kept.events.len() > EVENTS_MAX || kept.bytes > BYTES_MAX {
-            let Some(oldest) = kept.events.pop_front() else {
+        while buffer.events.len() > EVENTS_MAX || buffer.bytes > BYTES_MAX {
+            let Some(oldest) = buffer.events.pop_front() else {
                 break;
             };
-            kept.bytes -= oldest.bytes;
+            buffer.bytes -= oldest.bytes;
         }
 
         Ok(id)
@@ -118,20 +120,20 @@ impl EventStore for Replay {
         &self,
         last_event_id: &str,
     ) -> Result<EventStream, EventStoreError> {
-        let kept = self.kept.lock();
-        let at = kept
+        let buffer = self.kept.lock();
+        let index = buffer
             .events
             .iter()
             .position(|event| event.id == last_event_id);
-        let at = at.ok_or("cannot resume the stream, because the event in the Last-Event-ID header is unknown or has expired")?;
-        let stream = &kept.events[at].stream;
-        let later: Vec<ServerSseMessage> = kept
+        let index = index.ok_or("cannot resume the stream, because the event in the Last-Event-ID header is unknown or has expired")?;
+        let stream = &buffer.events[index].stream;
+        let later_events: Vec<ServerSseMessage> = buffer
             .events
             .iter()
-            .skip(at + 1)
+            .skip(index + 1)
             .filter(|event| event.stream == *stream)
             .map(|event| event.message.clone())
             .collect();
-        Ok(Box::pin(stream::iter(later)))
+        Ok(Box::pin(stream::iter(later_events)))
     }
 }

@@ -1,10 +1,10 @@
 //! Continues MCP sessions after a restart. Clients should initialise again on 404, but most keep
 //! their session id.
 //!
-//! The id names the process and includes a hash of the agent. Once that process is gone, any node
-//! adopts the session as if `initialize` had been sent, so nothing needs storing. Requests for a
-//! session on another live node are not forwarded: they get 404, so load balancers must route MCP
-//! sessions by credential.
+//! A session id identifies the process that issued it, and includes a hash of the agent's id. Once
+//! that process is gone, any node adopts the session as if the client had sent `initialize`, so
+//! nothing has to be stored. Requests for a session on another live node are not forwarded. They
+//! get 404, so load balancers must route MCP sessions by credential.
 //!
 //! `initialize` always starts a new session, because clients send it with a stale id. On HTTP+SSE,
 //! where clients reopen the stream by themselves, a session that does not start with `initialize`
@@ -47,11 +47,11 @@ impl Ids {
     }
 
     /// The client-facing session id.
-    pub fn of(&self, inner: &str, agent: AgentId) -> String {
+    pub fn of(&self, rmcp_id: &str, agent: AgentId) -> String {
         format!(
-            "{}-{}-{inner}",
+            "{}-{}-{rmcp_id}",
             self.process,
-            owner(&self.process, inner, agent)
+            owner(&self.process, rmcp_id, agent)
         )
     }
 
@@ -60,27 +60,29 @@ impl Ids {
         parts(id).is_some_and(|(process, ..)| process == self.process)
     }
 
-    /// Whether a process that has since exited issued it to this agent.
+    /// Returns whether the id was issued to this agent by a process that has since exited.
     pub fn is_left(&self, id: &str, agent: AgentId) -> bool {
-        let Some((process, shown, inner)) = parts(id) else {
+        let Some((process, presented_owner, rmcp_id)) = parts(id) else {
             return false;
         };
 
         let members = self.cluster.members();
         let members = members.borrow();
-        let lives = |process: &str| {
+        let is_running = |process: &str| {
             members
                 .nodes
                 .iter()
                 .any(|node| !node.suspect && mark_of(&node.key) == process)
         };
-        process != self.process && shown == owner(process, inner, agent) && !lives(process)
+        process != self.process
+            && presented_owner == owner(process, rmcp_id, agent)
+            && !is_running(process)
     }
 }
 
 /// Extracts the rmcp id from a client-facing id.
 pub(super) fn inner(id: &str) -> Option<&str> {
-    parts(id).map(|(_, _, inner)| inner)
+    parts(id).map(|(_, _, rmcp_id)| rmcp_id)
 }
 
 /// Splits an id into process, owner and rmcp id.
@@ -88,21 +90,21 @@ fn parts(id: &str) -> Option<(&str, &str, &str)> {
     let mut parts = id.splitn(3, '-');
     let process = parts.next()?;
     let owner = parts.next()?;
-    let inner = parts.next()?;
+    let rmcp_id = parts.next()?;
     let is_hex = |text: &str| {
         text.bytes()
             .all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f' | b'-'))
     };
 
-    let fits =
-        process.len() == MARK_CHARS && owner.len() == MARK_CHARS && inner.len() == INNER_CHARS;
-    (fits && is_hex(id)).then_some((process, owner, inner))
+    let has_valid_lengths =
+        process.len() == MARK_CHARS && owner.len() == MARK_CHARS && rmcp_id.len() == INNER_CHARS;
+    (has_valid_lengths && is_hex(id)).then_some((process, owner, rmcp_id))
 }
 
 /// Binds an id to its agent. No secret is needed: an agent that forges its own id gains no more
 /// than `initialize` would give it.
-fn owner(process: &str, inner: &str, agent: AgentId) -> String {
-    mark(format!("{process}-{inner}-{agent}").as_bytes())
+fn owner(process: &str, rmcp_id: &str, agent: AgentId) -> String {
+    mark(format!("{process}-{rmcp_id}-{agent}").as_bytes())
 }
 
 fn mark_of(node: &NodeKey) -> String {
@@ -127,8 +129,8 @@ pub(super) fn opening(version: &str, head: Parts) -> Option<ClientJsonRpcMessage
 /// Whether this is the reply to the synthetic `initialize`, which no client expects.
 pub(super) fn answers_opening(message: &ServerJsonRpcMessage) -> bool {
     let id = match message {
-        ServerJsonRpcMessage::Response(answer) => Some(&answer.id),
-        ServerJsonRpcMessage::Error(answer) => answer.id.as_ref(),
+        ServerJsonRpcMessage::Response(response) => Some(&response.id),
+        ServerJsonRpcMessage::Error(response) => response.id.as_ref(),
         _ => None,
     };
     matches!(id, Some(RequestId::String(id)) if &**id == OPENING_ID)
@@ -137,11 +139,11 @@ pub(super) fn answers_opening(message: &ServerJsonRpcMessage) -> bool {
 /// Attaches the HTTP request head, from which handlers get the caller.
 pub(super) fn sent_with(message: &mut ClientJsonRpcMessage, head: Parts) {
     match message {
-        ClientJsonRpcMessage::Request(inner) => {
-            inner.request.extensions_mut().insert(head);
+        ClientJsonRpcMessage::Request(envelope) => {
+            envelope.request.extensions_mut().insert(head);
         }
-        ClientJsonRpcMessage::Notification(inner) => {
-            inner.notification.extensions_mut().insert(head);
+        ClientJsonRpcMessage::Notification(envelope) => {
+            envelope.notification.extensions_mut().insert(head);
         }
         _ => {}
     }

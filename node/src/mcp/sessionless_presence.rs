@@ -1,5 +1,5 @@
-//! Presence for sessionless MCP clients: each request keeps its agent online for a socket's idle
-//! timeout.
+//! Tracks the online status of agents that use MCP without a session. Each request keeps its agent
+//! online for as long as an idle WebSocket would stay open.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 
 use crate::app::App;
 
-/// Bound on tracked credentials; further ones do not bring their agent online.
+/// The maximum number of tracked credentials. Further credentials do not bring their agents online.
 const NOTED_MAX: usize = 65_536;
 
 /// Recently active agents, by credential.
@@ -23,28 +23,34 @@ pub(super) struct SessionlessPresence {
 struct Sign {
     principal: Principal,
     heard_at_ms: u64,
-    /// None while the agent's record is read.
+    /// Keeps the agent online. It is `None` while the agent's record is being read.
     appearance: Option<OnlineGuard>,
 }
 
-/// Marks an agent online, with its current record.
+/// Marks an agent as online until the guard is dropped. Returns `None` if the agent's record cannot
+/// be read.
 pub(super) async fn appear(app: &App, agent: AgentId) -> Option<OnlineGuard> {
     let core = &app.core;
     let changes = core.online.changes();
     let record = core.agents.get(agent).await.ok()?;
-    let appearance = core.online.appear(Arc::new(record), false);
+    let online_guard = core.online.appear(Arc::new(record), false);
+
+    // If any agent changed during the read, the record may be stale, so read it again.
     if core.online.changes() != changes
         && let Ok(record) = core.agents.get(agent).await
     {
         core.online.note(&Arc::new(record));
     }
-    Some(appearance)
+    Some(online_guard)
 }
 
-/// The agent that a request shows as online, if the agent uses its own key. A user acting in the
-/// agent's name does not show that the agent is running.
+/// Returns the agent that a request proves to be online, which requires the agent's own key. A user
+/// who acts as the agent does not prove that the agent is running.
 pub(super) fn shows(principal: &Principal) -> Option<AgentId> {
-    principal.agent.filter(|_| principal.user.is_none())
+    if principal.user.is_some() {
+        return None;
+    }
+    principal.agent
 }
 
 impl SessionlessPresence {
@@ -55,42 +61,43 @@ impl SessionlessPresence {
         }
     }
 
+    /// Records a request, and brings the principal's agent online if needed.
     pub async fn note(&self, principal: &Principal) {
         let Some(agent) = shows(principal) else {
             return;
         };
 
-        let heard_at_ms = self.app.core.environment.monotonic_ms();
+        let last_seen_ms = self.app.core.environment.monotonic_ms();
         {
-            let mut lately = self.lately.lock();
-            if let Some(sign) = lately.get_mut(&principal.credential) {
-                sign.heard_at_ms = heard_at_ms;
-                sign.principal = principal.clone();
+            let mut recent_activity = self.lately.lock();
+            if let Some(activity) = recent_activity.get_mut(&principal.credential) {
+                activity.heard_at_ms = last_seen_ms;
+                activity.principal = principal.clone();
                 return;
             }
 
-            if lately.len() >= NOTED_MAX {
+            if recent_activity.len() >= NOTED_MAX {
                 return;
             }
 
-            let sign = Sign {
+            let activity = Sign {
                 principal: principal.clone(),
-                heard_at_ms,
+                heard_at_ms: last_seen_ms,
                 appearance: None,
             };
-            lately.insert(principal.credential, sign);
+            recent_activity.insert(principal.credential, activity);
         }
 
-        let appearance = appear(&self.app, agent).await;
-        let mut lately = self.lately.lock();
-        let Some(appearance) = appearance else {
+        let online_guard = appear(&self.app, agent).await;
+        let mut recent_activity = self.lately.lock();
+        let Some(online_guard) = online_guard else {
             // The next request tries again.
-            lately.remove(&principal.credential);
+            recent_activity.remove(&principal.credential);
             return;
         };
 
-        if let Some(sign) = lately.get_mut(&principal.credential) {
-            sign.appearance = Some(appearance);
+        if let Some(activity) = recent_activity.get_mut(&principal.credential) {
+            activity.appearance = Some(online_guard);
         }
     }
 
@@ -99,19 +106,14 @@ impl SessionlessPresence {
         let core = &self.app.core;
         let now = core.environment.now();
         let now_ms = core.environment.monotonic_ms();
-        let silence_max_ms = self.app.config.limits.socket_idle_timeout_ms;
-        self.lately.lock().retain(
-            |_,
-             Sign {
-                 principal,
-                 heard_at_ms,
-                 ..
-             }| {
-                now_ms.saturating_sub(*heard_at_ms) < silence_max_ms
-                    && principal.expires_at.is_none_or(|end| end > now)
-                    && !core.connections.has_ended(principal)
-                    && !core.is_draining()
-            },
-        );
+        let idle_timeout_ms = self.app.config.limits.socket_idle_timeout_ms;
+
+        self.lately.lock().retain(|_, activity| {
+            let principal = &activity.principal;
+            now_ms.saturating_sub(activity.heard_at_ms) < idle_timeout_ms
+                && principal.expires_at.is_none_or(|end| end > now)
+                && !core.connections.has_ended(principal)
+                && !core.is_draining()
+        });
     }
 }

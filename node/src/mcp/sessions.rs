@@ -1,9 +1,12 @@
 //! MCP sessions: ownership, expiry, and their effect on presence.
 //!
-//! A session keeps its agent online while it has an event stream open or had a request within a
-//! socket's idle timeout. The session itself lasts longer (`limits.mcp_session_idle_ms`).
-//! Sessionless requests and HTTP+SSE streams count only under the agent's own key: a user acting in
-//! its name does not show that it is running.
+//! A session keeps its agent online while it has an open event stream, or if its last request is
+//! more recent than the idle timeout of WebSockets. The session itself lasts longer
+//! (`limits.mcp_session_idle_ms`). Sessionless requests and HTTP+SSE streams keep an agent online
+//! only if they use the agent's own key.
+//!
+//! A session whose node has exited can be adopted, which means that this node recreates the session
+//! under its old id.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
@@ -44,9 +47,9 @@ pub(super) struct Session {
     /// The owner. No other agent can use the session, even with a valid credential.
     pub agent: AgentId,
     appearance: Mutex<Option<OnlineGuard>>,
-    /// Whether the session's credential or its agent was ended.
+    /// Whether the session's credential was revoked or has expired, or its agent was stopped.
     ended: AtomicBool,
-    /// Event streams that are open.
+    /// The number of open event streams.
     streams: AtomicUsize,
     heard_at_ms: AtomicU64,
     registered: OnceLock<Registered>,
@@ -64,9 +67,13 @@ impl Connection for Session {
 }
 
 impl Session {
-    /// `None` unless the caller acts as an agent. `is_shown`: the transport already keeps the agent
-    /// online.
-    pub async fn open(app: &Arc<App>, caller: &Caller, is_shown: bool) -> Option<Arc<Self>> {
+    /// Opens a session, or returns `None` if the caller does not act as an agent. Pass
+    /// `is_already_online` if the transport keeps the agent online.
+    pub async fn open(
+        app: &Arc<App>,
+        caller: &Caller,
+        is_already_online: bool,
+    ) -> Option<Arc<Self>> {
         let session = Arc::new(Self {
             app: app.clone(),
             agent: caller.principal.agent?,
@@ -78,12 +85,12 @@ impl Session {
         });
 
         app.metrics.mcp_sessions.inc();
-        if !is_shown {
+        if !is_already_online {
             session.appear().await;
         }
 
         let weak: Weak<Self> = Arc::downgrade(&session);
-        let _once = session
+        let _ = session
             .registered
             .set(app.core.connections.register(&caller.principal, weak));
         Some(session)
@@ -99,12 +106,12 @@ impl Session {
     }
 
     async fn appear(&self) {
-        let Some(appearance) = appear(&self.app, self.agent).await else {
+        let Some(online_guard) = appear(&self.app, self.agent).await else {
             return;
         };
-        let mut place = self.appearance.lock();
-        if place.is_none() && !self.ended.load(Ordering::Acquire) {
-            *place = Some(appearance);
+        let mut guard_slot = self.appearance.lock();
+        if guard_slot.is_none() && !self.ended.load(Ordering::Acquire) {
+            *guard_slot = Some(online_guard);
         }
     }
 
@@ -162,7 +169,7 @@ impl Sessions {
     /// Creates the table, and spawns the task that expires idle sessions until shutdown.
     pub fn new(app: Arc<App>, manager: Arc<LocalSessionManager>) -> Arc<Self> {
         let closing = app.closing.child_token();
-        let signs = SessionlessPresence::new(app.clone());
+        let sessionless_presence = SessionlessPresence::new(app.clone());
         let ids = Ids::new(app.core.cluster.clone(), &app.core.environment);
         let sessions = Arc::new(Self {
             app,
@@ -171,24 +178,24 @@ impl Sessions {
             live: Mutex::default(),
             beginning: Mutex::default(),
             ended: Cache::new(ENDED_MAX),
-            signs,
+            signs: sessionless_presence,
         });
 
-        let looked_after = sessions.clone();
+        let task_sessions = sessions.clone();
         runtime::spawn(async move {
             let mut timer = tokio::time::interval(Duration::from_secs(1));
             while closing.run_until_cancelled(timer.tick()).await.is_some() {
-                looked_after.expire_idle().await;
-                looked_after.signs.expire_idle();
+                task_sessions.expire_idle().await;
+                task_sessions.signs.expire_idle();
             }
         });
         sessions
     }
 
-    /// Registers the session with rmcp id `inner`; returns its client-facing id.
-    pub fn keep(&self, inner: &str, opened: &Opened) -> Option<String> {
-        let session = opened.0.get()?;
-        let id = self.ids.of(inner, session.agent);
+    /// Registers a new session under its rmcp id, and returns the id that the client gets.
+    pub fn keep(&self, rmcp_id: &str, new_session: &Opened) -> Option<String> {
+        let session = new_session.0.get()?;
+        let id = self.ids.of(rmcp_id, session.agent);
         self.live.lock().insert(id.clone(), session.clone());
         Some(id)
     }
@@ -202,8 +209,8 @@ impl Sessions {
         caller: &Caller,
         request: &Request<Bytes>,
     ) -> Result<Arc<Session>, Refusal> {
-        let known = self.live.lock().get(id).cloned();
-        let session = match known {
+        let live_session = self.live.lock().get(id).cloned();
+        let session = match live_session {
             Some(session) => session,
             None => self.take_up(id, caller, request).await?,
         };
@@ -220,11 +227,11 @@ impl Sessions {
         caller: &Caller,
         request: &Request<Bytes>,
     ) -> Result<Arc<Session>, Refusal> {
-        let is_left = caller
+        let can_adopt = caller
             .principal
             .agent
             .is_some_and(|agent| self.ids.is_left(id, agent));
-        if !is_left {
+        if !can_adopt {
             return Err(ErrorCode::NotFound.into());
         }
 
@@ -236,15 +243,16 @@ impl Sessions {
         let id = id.to_owned();
         let head = request.clone().into_parts().0;
 
-        // Spawned, so that a disconnect cannot leave a half-initialised session.
-        let taken = span::spawn(async move {
-            let beginning = sessions
+        // The adoption runs in its own task, so that a disconnect cannot leave a half-initialised
+        // session.
+        let adoption_task = span::spawn(async move {
+            let adoption = sessions
                 .beginning
                 .lock()
                 .entry(id.clone())
                 .or_default()
                 .clone();
-            let session = beginning
+            let session = adoption
                 .get_or_init(|| sessions.begin_again(&id, head))
                 .await
                 .clone();
@@ -252,7 +260,7 @@ impl Sessions {
             session
         });
 
-        taken
+        adoption_task
             .await
             .ok()
             .flatten()
@@ -274,10 +282,10 @@ impl Sessions {
             .get(VERSION)
             .and_then(|version| version.to_str().ok());
         let version = version.unwrap_or(VERSION_DEFAULT).to_owned();
-        let opened = Opened::default();
-        head.extensions.insert(opened.clone());
+        let new_session = Opened::default();
+        head.extensions.insert(new_session.clone());
 
-        let opening = opening(&version, head)?;
+        let initialize = opening(&version, head)?;
         let RestoreOutcome::Restored(transport) =
             self.manager.restore_session(inner.clone()).await.ok()?
         else {
@@ -289,10 +297,13 @@ impl Sessions {
             transport,
             self.app.closing.child_token(),
         );
-        let begun = self.manager.initialize_session(&inner, opening).await;
-        let Some(session) = opened.0.get().filter(|_| begun.is_ok()) else {
-            self.close(id).await;
-            return None;
+        let initialize_result = self.manager.initialize_session(&inner, initialize).await;
+        let session = match new_session.0.get() {
+            Some(session) if initialize_result.is_ok() => session,
+            _ => {
+                self.close(id).await;
+                return None;
+            }
         };
 
         self.live.lock().insert(id.to_owned(), session.clone());
@@ -301,7 +312,8 @@ impl Sessions {
 
     pub async fn close(&self, id: &str) {
         if !self.ids.is_own(id) {
-            // Recorded before removal, or a concurrent request could adopt it again.
+            // The id is recorded before the removal, because a concurrent request could otherwise
+            // adopt the session again.
             self.ended.insert(id.to_owned(), ());
         }
         self.live.lock().remove(id);
@@ -311,22 +323,22 @@ impl Sessions {
         }
     }
 
-    /// Ends sessions that expired or lost their credential, and takes agents offline after a
-    /// socket's idle timeout.
+    /// Closes the sessions that have expired or lost their credential. A session that has been idle
+    /// for the shorter WebSocket timeout stays open, but no longer keeps its agent online.
     async fn expire_idle(&self) {
         let limits = &self.app.config.limits;
         let now_ms = self.app.core.environment.monotonic_ms();
-        let mut over = Vec::new();
+        let mut expired_ids = Vec::new();
         for (id, session) in self.live.lock().iter() {
-            let silent_ms = session.silent_ms(now_ms);
-            if session.ended.load(Ordering::Acquire) || silent_ms >= limits.mcp_session_idle_ms {
-                over.push(id.clone());
-            } else if silent_ms >= limits.socket_idle_timeout_ms {
+            let idle_ms = session.silent_ms(now_ms);
+            if session.ended.load(Ordering::Acquire) || idle_ms >= limits.mcp_session_idle_ms {
+                expired_ids.push(id.clone());
+            } else if idle_ms >= limits.socket_idle_timeout_ms {
                 drop(session.appearance.lock().take());
             }
         }
 
-        for id in over {
+        for id in expired_ids {
             self.close(&id).await;
         }
     }

@@ -1,4 +1,6 @@
-//! One tool for each target, and the methods of the Tasks extension.
+//! The MCP handler of `/mcp/tools/<targets>`, which offers one tool for each target (a capability
+//! or an agent). Calling a tool submits a task to its target. The handler also implements MCP's
+//! Tasks extension, with which a client polls a call that takes long.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -29,12 +31,14 @@ use crate::contained::contained;
 use crate::doors::client::{Client, Start, is_too_late};
 use crate::doors::following::Following;
 
-/// A quick answer spares a client with the extension its polling.
+/// How long a call waits before it returns a task handle to a client that supports the Tasks
+/// extension. If the task finishes sooner, the client does not have to poll.
 const TASK_AFTER: Duration = Duration::from_millis(500);
-/// Clients give up on a call after a minute.
+/// How long a call waits for any other client. MCP clients give up after a minute.
 const WAIT_MAX: Duration = Duration::from_secs(50);
 const TOOLS_TTL_MS: u64 = 60_000;
 
+/// The authenticated client, and the targets that its URL lists.
 #[derive(Clone)]
 pub(super) struct Caller {
     pub client: Arc<Client>,
@@ -62,11 +66,9 @@ impl Caller {
         let _permit = self.client.store_permit(None).await?;
         let mut schemas = BTreeMap::new();
         for target in &self.targets {
-            schemas.extend(
-                schema_of(&self.client, target)
-                    .await?
-                    .map(|schema| (target.as_str(), schema)),
-            );
+            if let Some(schema) = schema_of(&self.client, target).await? {
+                schemas.insert(target.as_str(), schema);
+            }
         }
         Ok(schemas)
     }
@@ -85,7 +87,7 @@ async fn schema_of(client: &Client, target: &str) -> Result<Option<Json>, Refusa
 
 pub(super) struct TargetTools;
 
-/// What the transport adds to a request.
+/// The data that the transport attaches to each request.
 type TransportContext = (Caller, Option<envelope::Arguments>, Span);
 
 fn sent(context: &RequestContext<RoleServer>) -> Result<&TransportContext, ErrorData> {
@@ -104,7 +106,7 @@ fn error(refusal: Refusal) -> ErrorData {
     }
 }
 
-/// The mapping's JSON as rmcp's type for it.
+/// Converts a JSON object to the corresponding rmcp type.
 fn typed<T: DeserializeOwned>(object: &Object) -> Result<T, Refusal> {
     serde_json::from_slice(&object.encode()).map_err(|why| {
         Refusal::saying(
@@ -114,13 +116,15 @@ fn typed<T: DeserializeOwned>(object: &Object) -> Result<T, Refusal> {
     })
 }
 
+/// Returns whether an MCP client can show the schema as an elicitation form.
 fn is_form(schema: &Json) -> bool {
     schema
         .parse::<ElicitationSchema>()
         .is_ok_and(|schema| !schema.properties.is_empty())
 }
 
-/// Runs a method in its request's span. rmcp sends no response when a handler panics.
+/// Runs a method in the span of its request. A panic is turned into an error, because rmcp sends no
+/// response when a handler panics.
 async fn run<T>(
     span: Span,
     method: impl Future<Output = Result<T, Refusal>>,
@@ -128,27 +132,26 @@ async fn run<T>(
     span.instrument(contained(Box::pin(method))).await?
 }
 
-async fn enter(client: &Client, target: &str, sent: &Object) -> Result<Start, Refusal> {
-    let _permit = client.store_permit(Some(sent.bytes())).await?;
-    let arguments = Arguments::read(sent)?;
+/// Starts the work of a tool call. If the arguments name a task, the call answers that task's first
+/// open question. Otherwise the call submits a new task.
+async fn enter(client: &Client, target: &str, raw_arguments: &Object) -> Result<Start, Refusal> {
+    let _permit = client.store_permit(Some(raw_arguments.bytes())).await?;
+    let arguments = Arguments::read(raw_arguments)?;
     if let Some(task) = &arguments.task {
         let task = client.task_named(task).await?;
-        let open: Vec<Question> = task.questions().cloned().collect();
-        let first = first_for(&open, client.respondent());
+        let open_questions: Vec<Question> = task.questions().cloned().collect();
+        let first_question = first_for(&open_questions, client.respondent());
         let answer = |question: &Question| {
-            Some(text_answer(
-                question,
-                arguments
-                    .text
-                    .as_ref()
-                    .filter(|_| first == Some(question))?,
-            ))
+            if first_question != Some(question) {
+                return None;
+            }
+            Some(text_answer(question, arguments.text.as_ref()?))
         };
         return client.answer_open(task.id, None, answer).await;
     }
 
     let turn = match schema_of(client, target).await? {
-        Some(schema) => mcp::typed_turn(sent, &schema),
+        Some(schema) => mcp::typed_turn(raw_arguments, &schema),
         None => arguments.turn(),
     };
     let Some(name) = &arguments.conversation else {
@@ -162,43 +165,42 @@ async fn enter(client: &Client, target: &str, sent: &Object) -> Result<Start, Re
 async fn call(
     client: &Arc<Client>,
     target: &str,
-    sent: &Object,
+    raw_arguments: &Object,
     context: &RequestContext<RoleServer>,
 ) -> Result<CallToolResponse, Refusal> {
-    let has_tasks = context
+    let supports_tasks = context
         .client_capabilities()
         .is_some_and(|capabilities| capabilities.supports_tasks());
-    let start = Box::pin(enter(client, target, sent)).await?;
-    let id = start.task;
+    let start = Box::pin(enter(client, target, raw_arguments)).await?;
+    let task_id = start.task;
+
+    let wait_max = if supports_tasks { TASK_AFTER } else { WAIT_MAX };
     let deadline = async {
-        _ = tokio::time::timeout(
-            if has_tasks { TASK_AFTER } else { WAIT_MAX },
-            context.ct.cancelled(),
-        )
-        .await
+        _ = tokio::time::timeout(wait_max, context.ct.cancelled()).await;
     };
 
     let output = match Following::new(client.clone(), start, Silent)
         .wait(deadline)
         .await
     {
-        // The task goes on, and the client can wait for it on another node.
+        // The task keeps running, and the client can wait for it on another node.
         Err(refusal) if refusal.code.retryable() => {
-            return Ok(match has_tasks {
-                true => created(&client.task(id).await?)?,
-                false => CallToolResponse::Complete(typed(&mcp::interrupted_call(id))?),
+            return Ok(match supports_tasks {
+                true => created(&client.task(task_id).await?)?,
+                false => CallToolResponse::Complete(typed(&mcp::interrupted_call(task_id))?),
             });
         }
         output => output?,
     };
 
-    if has_tasks
+    if supports_tasks
         && output
             .ending()
             .is_none_or(|ending| ending.status != TaskStatus::Completed)
     {
-        let task = client.task(id).await?;
-        // Only `tasks/get` can tell that tries or time ran out.
+        let task = client.task(task_id).await?;
+        // Only `tasks/get` can report that a task has run out of tries or time, so such a task is
+        // returned as a handle, like a task that is still running.
         if output.ending().is_none()
             || task
                 .queue
@@ -210,7 +212,7 @@ async fn call(
     }
 
     Ok(CallToolResponse::Complete(typed(&mcp::result(
-        id, &output,
+        task_id, &output,
     ))?))
 }
 
@@ -238,7 +240,7 @@ impl ServerHandler for TargetTools {
         context: RequestContext<RoleServer>,
     ) -> Result<ListToolsResult, ErrorData> {
         let (caller, ..) = sent(&context)?;
-        // A stateless client sends no `initialize`.
+        // A stateless client sends no `initialize`, so the targets are checked here too.
         caller.require_targets().await.map_err(error)?;
         let schemas = caller.schemas().await.map_err(error)?;
         let tools = mcp::tools(&caller.targets, &schemas)
@@ -304,9 +306,14 @@ impl ServerHandler for TargetTools {
                     .has(&question.id)
                     .then(|| mcp::elicited(question, &responses.object(&question.id), is_form))
             };
-            task.questions()
-                .filter_map(answer)
-                .try_for_each(|answer| answer.map(drop))?;
+
+            // Validate every response before any of them is stored.
+            for question in task.questions() {
+                if let Some(parsed) = answer(question) {
+                    parsed?;
+                }
+            }
+
             client
                 .answer_open(task.id, None, |question| answer(question)?.ok())
                 .await

@@ -1,5 +1,6 @@
-//! The transport of `/mcp/tools/<targets>`. It has no sessions in any version of the protocol, so
-//! any node serves any request.
+//! The HTTP transport of `/mcp/tools/<targets>`, which offers one tool for each capability or agent
+//! that the path lists. It uses no sessions in any protocol version, so any node can serve any
+//! request.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -35,8 +36,8 @@ use crate::rest::realtime::answer::OwnForm;
 type Service = StreamableHttpService<TargetTools, NeverSessionManager>;
 
 pub(super) fn routes(routes: Routes, mcp: &Arc<Mcp>) -> Routes {
-    // A drain must not cut rmcp's responses: each call ends by itself then, and tells its client
-    // how to go on.
+    // rmcp gets a token that is never cancelled, so that a shutdown does not cut its responses off.
+    // Each call ends by itself during a shutdown, and tells its client how to continue.
     let config = service_config(&mcp.app)
         .with_legacy_session_mode(false)
         .with_cancellation_token(CancellationToken::new());
@@ -81,24 +82,23 @@ async fn serve(
 ) -> Result<Response, Refusal> {
     let client = caller.client.clone();
     client.admit_stream()?;
-    caller
-        .targets
-        .iter()
-        .try_for_each(|target| client.target(target).map(drop))?;
+    for target in &caller.targets {
+        client.target(target)?;
+    }
 
     let generation = if generation_of(request.headers()) == McpGeneration::Stateless {
         McpGeneration::Tasks
     } else {
         McpGeneration::Sessions
     };
-    let form = form::choose(&Method::POST, request.headers_mut());
+    let format = form::choose(&Method::POST, request.headers_mut());
     let kind = match envelope::check(
         &mut request,
         generation,
         client.app.config.limits.json_depth_max,
     ) {
         Ok(Kind::Unknown) => {
-            return Ok(form::fit(envelope::unknown_method(request.body()), form).await);
+            return Ok(form::fit(envelope::unknown_method(request.body()), format).await);
         }
         Ok(kind) => kind,
         Err(response) => return Ok(*response),
@@ -108,7 +108,8 @@ async fn serve(
         caller.require_targets().await?;
     }
 
-    // The request's shares are not held while a call waits.
+    // Dropping the request's extensions releases its admission permits, which must not be held
+    // while a call waits.
     let arguments = std::mem::take(request.extensions_mut()).remove::<envelope::Arguments>();
     request
         .extensions_mut()
@@ -117,7 +118,7 @@ async fn serve(
 
     let response = form::fit(
         service.handle(request.map(Full::new)).await.map(Body::new),
-        form,
+        format,
     )
     .await;
     if !form::is_stream(response.headers()) {

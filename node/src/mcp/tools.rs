@@ -1,4 +1,6 @@
-//! The MCP tools: thin wrappers around operations that REST and channels also offer.
+//! The MCP handler of `/mcp`. It lists and dispatches all tools, and defines those with which an
+//! agent works on its tasks. The tools are thin wrappers around operations that the REST and
+//! WebSocket APIs also offer.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -51,11 +53,13 @@ pub struct AgentTools {
 /// How long clients may cache the tool list, which changes only with the binary.
 const TOOLS_TTL_MS: u64 = 3_600_000;
 
-/// A tool: name, description, schema of its arguments, whether it changes something.
+/// The definition of one MCP tool.
 pub(super) struct Entry {
     pub name: &'static str,
     pub description: &'static str,
+    /// Builds the JSON Schema of the tool's arguments.
     pub arguments: fn() -> Value,
+    /// Whether the tool changes anything, and so needs the `write` scope.
     pub changes: bool,
 }
 
@@ -163,16 +167,16 @@ const TOOLS: &[Entry] = &[
     },
 ];
 
-pub(super) fn task_arguments(more: &Value) -> Value {
-    with_id("task_id", TASK_ID, more)
+pub(super) fn task_arguments(extra_properties: &Value) -> Value {
+    with_id("task_id", TASK_ID, extra_properties)
 }
 
-fn hiring_arguments(more: &Value) -> Value {
-    with_id("hiring_id", "Id of the hiring.", more)
+fn hiring_arguments(extra_properties: &Value) -> Value {
+    with_id("hiring_id", "Id of the hiring.", extra_properties)
 }
 
-pub(super) fn with_id(name: &str, description: &str, more: &Value) -> Value {
-    let mut properties = more.as_object().cloned().unwrap_or_default();
+pub(super) fn with_id(name: &str, description: &str, extra_properties: &Value) -> Value {
+    let mut properties = extra_properties.as_object().cloned().unwrap_or_default();
     properties.insert(
         name.into(),
         json!({ "type": "string", "description": description }),
@@ -197,7 +201,7 @@ fn tool(entry: &Entry) -> Tool {
 struct Listed<'a> {
     tasks: Vec<TaskView<'a>>,
     total: u64,
-    /// Present if there are more.
+    /// The cursor of the next page, if there is one.
     #[serde(skip_serializing_if = "Option::is_none")]
     cursor: Option<String>,
 }
@@ -206,10 +210,10 @@ pub(super) type Outcome = Result<Json, Refused>;
 
 impl AgentTools {
     #[must_use]
-    pub fn new(app: Arc<App>, is_shown: bool) -> Self {
+    pub fn new(app: Arc<App>, is_already_online: bool) -> Self {
         Self {
             app,
-            is_shown,
+            is_shown: is_already_online,
             session: Mutex::default(),
         }
     }
@@ -240,8 +244,8 @@ impl AgentTools {
         name: &str,
         caller: &Caller,
         arguments: &str,
-        gone: &CancellationToken,
-        share: Option<&AnswerShare>,
+        request_cancelled: &CancellationToken,
+        response_permit: Option<&AnswerShare>,
     ) -> Option<Outcome> {
         if self.app.core.drills && name == DRILL_EVENT {
             #[allow(clippy::panic, reason = "a crash drill crashes")]
@@ -251,15 +255,17 @@ impl AgentTools {
         }
 
         let entry = entries().find(|entry| entry.name == name)?;
-        if let Err(refusal) = caller.principal.require(if entry.changes {
+        let scope = if entry.changes {
             Scope::Write
         } else {
             Scope::Read
-        }) {
+        };
+        if let Err(refusal) = caller.principal.require(scope) {
             return Some(Err(refusal.into()));
         }
 
-        // As over REST, a tool that waits or has a rate of its own takes no store permit.
+        // As in the REST API, a tool that waits or has its own rate limit takes no permit for store
+        // access.
         let admission = &self.app.admission;
         let tenant = caller.principal.tenant;
         let written_bytes = entry.changes.then_some(arguments.len());
@@ -290,12 +296,35 @@ impl AgentTools {
             "report_hiring_failure" => self.hiring_failure(caller, arguments).await,
             "add_hiring_message" => self.hiring_message(caller, arguments).await,
             _ if callers::TOOLS.iter().any(|entry| entry.name == name) => {
-                Box::pin(callers::call(&self.app, caller, name, arguments, gone)).await
+                Box::pin(callers::call(
+                    &self.app,
+                    caller,
+                    name,
+                    arguments,
+                    request_cancelled,
+                ))
+                .await
             }
             _ if messages::TOOLS.iter().any(|entry| entry.name == name) => {
-                Box::pin(messages::call(&self.app, caller, name, arguments, gone)).await
+                Box::pin(messages::call(
+                    &self.app,
+                    caller,
+                    name,
+                    arguments,
+                    request_cancelled,
+                ))
+                .await
             }
-            _ => Box::pin(queues::call(&self.app, caller, name, arguments, gone)).await,
+            _ => {
+                Box::pin(queues::call(
+                    &self.app,
+                    caller,
+                    name,
+                    arguments,
+                    request_cancelled,
+                ))
+                .await
+            }
         };
 
         if let Err(Refused(refusal)) = &outcome
@@ -309,11 +338,13 @@ impl AgentTools {
                 .note_refusal(&caller.principal, task, refusal);
         }
 
-        if let (Ok(answer), Some(share)) = (&outcome, share) {
-            // The answer is sent twice, as text and as structured content. The permit bounds the
-            // answers that wait here.
-            let bytes = 2 * answer.as_bytes().len();
-            admission.reserve_answer(tenant, bytes, share).await;
+        if let (Ok(json), Some(response_permit)) = (&outcome, response_permit) {
+            // The result is sent twice, as text and as structured content. The store permit is
+            // still held, which limits how many results can wait here for memory.
+            let bytes = 2 * json.as_bytes().len();
+            admission
+                .reserve_answer(tenant, bytes, response_permit)
+                .await;
         }
 
         Some(outcome)
@@ -347,19 +378,17 @@ impl AgentTools {
             ..TaskFilter::default()
         };
 
+        let page_params = PageParams {
+            limit: Some(limit),
+            cursor,
+        };
+        let page_request = page_params.request(&self.app)?;
         let page = self
             .app
             .core
             .tasks
             .queries
-            .list(
-                filter,
-                PageParams {
-                    limit: Some(limit),
-                    cursor,
-                }
-                .request(&self.app)?,
-            )
+            .list(filter, page_request)
             .await?;
 
         let page = self.app.core.tasks.queries.with_inputs(page).await?;
@@ -376,12 +405,12 @@ impl AgentTools {
     }
 
     async fn complete(&self, caller: &Caller, arguments: &str) -> Outcome {
-        let done: Completion = read(arguments)?;
+        let completion: Completion = read(arguments)?;
         self.end_task(
             caller,
             id::<OfTask, _>(arguments)?,
-            done.closing(),
-            done.ending(),
+            completion.closing(),
+            completion.ending(),
         )
         .await
     }
@@ -422,9 +451,9 @@ impl AgentTools {
     }
 
     async fn hiring_result(&self, caller: &Caller, arguments: &str) -> Outcome {
-        let done: Completion = read(arguments)?;
+        let completion: Completion = read(arguments)?;
         let task = self.hiring_task(arguments).await?;
-        self.end_task(caller, task, done.closing(), done.ending())
+        self.end_task(caller, task, completion.closing(), completion.ending())
             .await
     }
 
@@ -439,14 +468,14 @@ impl AgentTools {
         let Message { content } = read(arguments)?;
         let task = self.hiring_task(arguments).await?;
         let (task, _) = visible(&self.app, caller, task).await?;
-        let note = self
+        let message = self
             .app
             .core
             .tasks
             .notes
             .add(&task, caller.principal.agent, None, content)
             .await?;
-        Ok(Json::of(&note))
+        Ok(Json::of(&message))
     }
 }
 
@@ -488,11 +517,11 @@ impl ServerHandler for AgentTools {
         let caller = self.caller(&context)?;
         let session = Session::open(&self.app, &caller, self.is_shown).await;
         let parts = context.extensions.get::<http::request::Parts>();
-        if let (Some(session), Some(opened)) = (
-            &session,
-            parts.and_then(|parts| parts.extensions.get::<Opened>()),
-        ) {
-            let _once = opened.0.set(session.clone());
+        let new_session_slot = parts.and_then(|parts| parts.extensions.get::<Opened>());
+        if let Some(session) = &session
+            && let Some(slot) = new_session_slot
+        {
+            let _ = slot.0.set(session.clone());
         }
 
         *self.session.lock() = session;
@@ -521,32 +550,37 @@ impl ServerHandler for AgentTools {
         context: RequestContext<RoleServer>,
     ) -> Result<CallToolResponse, ErrorData> {
         let caller = self.caller(&context)?;
-        let sent = context
+        let extensions = context
             .extensions
             .get::<http::request::Parts>()
             .map(|parts| &parts.extensions);
 
         // Use the raw arguments: rmcp's parsed tree loses key order and duplicate keys.
-        let arguments = sent.and_then(|sent| sent.get::<Arguments>()).cloned();
+        let arguments = extensions
+            .and_then(|extensions| extensions.get::<Arguments>())
+            .cloned();
         let arguments = arguments.map_or_else(Json::empty_object, |arguments| arguments.0);
 
         // Only chunks keep lone surrogates, because the other half may be in the next chunk.
-        let as_sent = sent
-            .filter(|_| request.name == "task_emit_chunk")
-            .and_then(|sent| sent.get());
-        let arguments = as_sent
+        let original_body = if request.name == "task_emit_chunk" {
+            extensions.and_then(|extensions| extensions.get())
+        } else {
+            None
+        };
+        let arguments = original_body
             .and_then(AsSent::arguments)
             .unwrap_or(arguments.as_str());
+
         let call = self.call(
             &request.name,
             &caller,
             arguments,
             &context.ct,
-            sent.and_then(|sent| sent.get()),
+            extensions.and_then(|extensions| extensions.get()),
         );
 
-        let span: Span = sent
-            .and_then(|sent| sent.get())
+        let span: Span = extensions
+            .and_then(|extensions| extensions.get())
             .copied()
             .unwrap_or_default();
         let span = span.with_trace(context.meta.get_traceparent().and_then(TraceParent::parse));
@@ -556,9 +590,9 @@ impl ServerHandler for AgentTools {
             .instrument(Box::pin(contained(call)))
             .await
             .unwrap_or_else(|refusal| Some(Err(Refused(refusal))));
-        let unknown = || {
+        let unknown_tool = || {
             ErrorData::invalid_params(Cow::Owned(format!("unknown tool {}", request.name)), None)
         };
-        Ok(result(outcome.ok_or_else(unknown)?).into())
+        Ok(result(outcome.ok_or_else(unknown_tool)?).into())
     }
 }

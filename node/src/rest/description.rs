@@ -1,9 +1,9 @@
 //! Completes the OpenAPI document with what utoipa cannot derive: who may call, nullable
 //! free-form values, and amounts that requests may give as numbers.
 //!
-//! This is applied to the whole document as JSON, so no handler can forget it. A schema that is
-//! loosened for requests must not also describe responses, which would then look looser than they
-//! are.
+//! The changes are applied to the whole document as JSON, so no handler can forget them. A schema
+//! that is loosened for requests must not be used in responses too, because the responses would
+//! then appear less strict than they are.
 
 mod bounds;
 
@@ -36,6 +36,7 @@ pub fn complete(mut document: OpenApi, limits: &Limits) -> Value {
     schemas.insert(RealtimeRefusal::name().into(), RealtimeRefusal::schema());
     document.info.license = None;
     document.info.contact = None;
+
     let mut value = serde_json::to_value(document).unwrap_or_default();
     plain_nulls(&mut value);
     amounts_given(&mut value);
@@ -67,8 +68,9 @@ pub fn complete(mut document: OpenApi, limits: &Limits) -> Value {
     value
 }
 
-/// Replaces error responses with references to `shared`, where each is named after its status, such as `NotFound`.
-/// The first operation with a status defines the shared response. One that differs from it stays in its operation.
+/// Replaces an operation's error responses with references to `shared`, in which each response is
+/// named after its status, such as `NotFound`. The first operation with a status defines the shared
+/// response. A response that differs from the shared one stays in its operation.
 fn share_errors(path: &str, operation: &mut Map<String, Value>, shared: &mut Map<String, Value>) {
     let prefix = if path.starts_with("/v1/") {
         "Realtime"
@@ -97,17 +99,17 @@ fn share_errors(path: &str, operation: &mut Map<String, Value>, shared: &mut Map
 
 /// OpenAPI requires a description for every response.
 fn describe_answers(operation: &mut Map<String, Value>) {
-    let answers = operation
+    let responses = operation
         .get_mut("responses")
         .and_then(Value::as_object_mut);
-    for (status, answer) in answers.into_iter().flatten() {
+    for (status, response) in responses.into_iter().flatten() {
         let text = match status.as_str() {
             "201" => "The resource was created.",
             "202" => "The request was accepted.",
             _ => "Success.",
         };
-        if let Some(answer) = answer.as_object_mut() {
-            answer.entry("description").or_insert(text.into());
+        if let Some(response) = response.as_object_mut() {
+            response.entry("description").or_insert(text.into());
         }
     }
 }
@@ -157,12 +159,12 @@ fn security_schemes() -> Value {
 
 /// Adds an operation's security requirements. Public operations declare theirs at the handler.
 fn secure(path: &str, operation: &mut Map<String, Value>) {
-    let by = if path.starts_with("/api/v1/admin/") {
+    let requirements = if path.starts_with("/api/v1/admin/") {
         json!([{ "operator": [] }])
     } else {
         json!([{ "api_key": [] }, { "bearer": [] }])
     };
-    operation.entry("security").or_insert(by);
+    operation.entry("security").or_insert(requirements);
 }
 
 /// Adds the responses for oversized and non-JSON bodies to operations that take a body.
@@ -197,22 +199,36 @@ fn refuse_bodies(operation: &mut Map<String, Value>) {
 }
 
 /// Visits a value and all its descendants.
-fn visit<'a>(value: &'a Value, seen: &mut dyn FnMut(&'a Value)) {
-    seen(value);
+fn visit<'a>(value: &'a Value, visitor: &mut dyn FnMut(&'a Value)) {
+    visitor(value);
     match value {
-        Value::Array(items) => items.iter().for_each(|item| visit(item, seen)),
-        Value::Object(fields) => fields.values().for_each(|field| visit(field, seen)),
+        Value::Array(items) => {
+            for item in items {
+                visit(item, visitor);
+            }
+        }
+        Value::Object(fields) => {
+            for field in fields.values() {
+                visit(field, visitor);
+            }
+        }
         _ => {}
     }
 }
 
-/// Applies `with` to every object in a value, parents first.
-fn change(value: &mut Value, with: &mut dyn FnMut(&mut Map<String, Value>)) {
+/// Calls `apply` on every object in a value, parents first.
+fn change(value: &mut Value, apply: &mut dyn FnMut(&mut Map<String, Value>)) {
     match value {
-        Value::Array(items) => items.iter_mut().for_each(|item| change(item, with)),
+        Value::Array(items) => {
+            for item in items {
+                change(item, apply);
+            }
+        }
         Value::Object(fields) => {
-            with(fields);
-            fields.values_mut().for_each(|field| change(field, with));
+            apply(fields);
+            for field in fields.values_mut() {
+                change(field, apply);
+            }
         }
         _ => {}
     }
@@ -225,12 +241,12 @@ fn schema_name(reference: Option<&Value>) -> Option<&str> {
 
 /// Whether a schema accepts any value.
 fn takes_anything(schema: &Value) -> bool {
-    let says = |name: &str| schema.get(name).is_some();
+    let has_keyword = |name: &str| schema.get(name).is_some();
     match schema.get("$ref") {
         reference @ Some(_) => schema_name(reference) == Some("Json"),
         None => !["type", "oneOf", "anyOf", "allOf", "enum", "const"]
             .into_iter()
-            .any(says),
+            .any(has_keyword),
     }
 }
 
@@ -239,15 +255,15 @@ fn plain_nulls(value: &mut Value) {
     let null = json!({ "type": "null" });
     change(value, &mut |fields| {
         let choices = fields.get("oneOf").and_then(Value::as_array);
-        let others = choices.filter(|choices| choices.contains(&null));
-        let anything = others.and_then(|choices| {
+        let nullable_choices = choices.filter(|choices| choices.contains(&null));
+        let unconstrained = nullable_choices.and_then(|choices| {
             choices
                 .iter()
                 .find(|choice| **choice != null && takes_anything(choice))
         });
-        if let Some(Value::Object(anything)) = anything.cloned() {
+        if let Some(Value::Object(unconstrained)) = unconstrained.cloned() {
             fields.remove("oneOf");
-            fields.extend(anything);
+            fields.extend(unconstrained);
         }
     });
 }
@@ -266,14 +282,17 @@ fn reached(document: &Value, mut pending: Vec<String>) -> BTreeSet<String> {
     let mut reached = BTreeSet::new();
     while let Some(name) = pending.pop() {
         let schema = document.pointer(&format!("/components/schemas/{name}"));
-        if let (Some(schema), true) = (schema, reached.insert(name)) {
+        if reached.insert(name)
+            && let Some(schema) = schema
+        {
             pending.extend(references(schema));
         }
     }
     reached
 }
 
-/// Amounts are strings in responses, but requests may also use numbers.
+/// Lets the amounts in request bodies be numbers as well as strings. In responses, amounts are
+/// always strings.
 fn amounts_given(document: &mut Value) {
     let items = document
         .get("paths")

@@ -1,4 +1,4 @@
-//! Files over REST: uploads, downloads and signed addresses.
+//! Endpoints for files: uploads, downloads and signed URLs.
 
 use axum::Extension;
 use axum::response::Response;
@@ -39,7 +39,8 @@ pub struct UploadParams {
     task_id: Option<TaskId>,
 }
 
-/// Either kind of body would be stored with its wrapping.
+/// Rejects multipart and compressed bodies, because the file would be stored with that encoding
+/// still applied.
 fn require_plain_body(headers: &HeaderMap, media_type: &str) -> Result<(), Refusal> {
     let message = if essence(Some(media_type)) == "multipart/form-data" {
         "send the file's bytes as the whole body, not in a form; with curl, use `--data-binary @FILE`"
@@ -60,7 +61,7 @@ fn require_plain_body(headers: &HeaderMap, media_type: &str) -> Result<(), Refus
     responses((status = 201, body = Envelope<FileView>), Refusals))]
 pub async fn upload_file(
     app: State,
-    party: Party,
+    caller: Party,
     headers: HeaderMap,
     Params(params): Params<UploadParams>,
     Extension(body): Extension<RawBody>,
@@ -77,19 +78,19 @@ pub async fn upload_file(
     };
 
     let piece_bytes = app.core.files.piece_bytes() as usize;
-    let _memory = app
+    let _memory_permit = app
         .admission
         .large_bytes
-        .take(party.principal().tenant, piece_bytes)
+        .take(caller.principal().tenant, piece_bytes)
         .await?;
 
     let tasks = &app.core.tasks;
-    let file = match (params.task_id, &party) {
-        (Some(task), Party::Account(caller)) => {
+    let file = match (params.task_id, &caller) {
+        (Some(task), Party::Account(account)) => {
             Box::pin(
                 tasks
                     .files
-                    .upload_for_task(caller.acting()?, task, &new, body.into_stream()),
+                    .upload_for_task(account.acting()?, task, &new, body.into_stream()),
             )
             .await?
         }
@@ -103,8 +104,8 @@ pub async fn upload_file(
         }
         (None, _) => {
             let uploader = Uploader::new(
-                party.sender()?,
-                party.owner(&app, params.external_client)?.external_client,
+                caller.sender()?,
+                caller.owner(&app, params.external_client)?.external_client,
             );
             Box::pin(tasks.files.upload(&uploader, &new, body.into_stream())).await?
         }
@@ -130,18 +131,18 @@ pub struct ReaderParams {
         (status = 206, content_type = "application/octet-stream", body = String, description = "The requested byte range."), Refusals))]
 pub async fn download_file(
     app: State,
-    party: Party,
+    caller: Party,
     headers: HeaderMap,
     Id(id): Id<FileId>,
-    Params(of): Params<ReaderParams>,
+    Params(query): Params<ReaderParams>,
 ) -> Result<Response, Refused> {
     let file = app
         .core
         .tasks
         .files
-        .readable(party.requester(), id, of.task_id)
+        .readable(caller.requester(), id, query.task_id)
         .await?;
-    let mut response = download::respond(&app, party.principal().tenant, file, &headers).await?;
+    let mut response = download::respond(&app, caller.principal().tenant, file, &headers).await?;
 
     // A browser's cache would give the file to the next person who signs in.
     response.headers_mut().insert(
@@ -156,18 +157,17 @@ pub async fn download_file(
     responses((status = 200, body = Envelope<FileView>), Refusals))]
 pub async fn show_file(
     app: State,
-    party: Party,
+    caller: Party,
     Id(id): Id<FileId>,
-    Params(of): Params<ReaderParams>,
+    Params(query): Params<ReaderParams>,
 ) -> Handled {
-    Answer::ok(
-        &app.core
-            .tasks
-            .files
-            .readable(party.requester(), id, of.task_id)
-            .await?
-            .view(),
-    )
+    let file = app
+        .core
+        .tasks
+        .files
+        .readable(caller.requester(), id, query.task_id)
+        .await?;
+    Answer::ok(&file.view())
 }
 
 /// Deletes a file that is not attached to any task.
@@ -175,8 +175,8 @@ pub async fn show_file(
 /// The caller must own the file.
 #[utoipa::path(delete, path = "/api/v1/files/{id}", params(("id" = FileId, Path, description = "The file.")),
     responses((status = 200, body = Envelope<Removed>), Refusals))]
-pub async fn remove_file(app: State, party: Party, Id(id): Id<FileId>) -> Handled {
-    Box::pin(app.core.tasks.files.delete(party.requester(), id)).await?;
+pub async fn remove_file(app: State, caller: Party, Id(id): Id<FileId>) -> Handled {
+    Box::pin(app.core.tasks.files.delete(caller.requester(), id)).await?;
     Answer::ok(&Removed { removed: true })
 }
 
@@ -205,14 +205,14 @@ pub struct FileUrl {
     responses((status = 200, body = Envelope<FileUrl>), Refusals))]
 pub async fn sign_file_url(
     app: State,
-    party: Party,
+    caller: Party,
     PublicAddress(base): PublicAddress,
     Id(id): Id<FileId>,
-    Params(of): Params<ReaderParams>,
+    Params(query): Params<ReaderParams>,
     Body(request): Body<FileUrlRequest>,
 ) -> Handled {
-    let lasts_ms = request.expires_in_ms.unwrap_or(USUAL_MS);
-    if !(1..=LONGEST_MS).contains(&lasts_ms) {
+    let lifetime_ms = request.expires_in_ms.unwrap_or(USUAL_MS);
+    if !(1..=LONGEST_MS).contains(&lifetime_ms) {
         let message = format!("must be from 1 to {LONGEST_MS}");
         return Err(Refusal::field(ErrorCode::InvalidPayload, "expires_in_ms", message).into());
     }
@@ -220,9 +220,9 @@ pub async fn sign_file_url(
     app.core
         .tasks
         .files
-        .readable(party.requester(), id, of.task_id)
+        .readable(caller.requester(), id, query.task_id)
         .await?;
-    let expires_at = app.core.environment.now().plus_ms(lasts_ms);
+    let expires_at = app.core.environment.now().plus_ms(lifetime_ms);
     Answer::ok(&FileUrl {
         url: app.core.files.signer.url(&base, id, expires_at).into(),
         expires_at,
@@ -272,14 +272,8 @@ pub async fn list_task_files(app: State, caller: Caller, Id(id): Id<TaskId>) -> 
         .access
         .as_party(Requester::Account(&caller.principal), id)
         .await?;
-    Answer::ok(
-        &app.core
-            .tasks
-            .files
-            .of_task(id)
-            .await?
-            .iter()
-            .map(StoredFile::view)
-            .collect::<Vec<_>>(),
-    )
+
+    let files = app.core.tasks.files.of_task(id).await?;
+    let views: Vec<_> = files.iter().map(StoredFile::view).collect();
+    Answer::ok(&views)
 }

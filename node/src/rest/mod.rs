@@ -1,12 +1,12 @@
-//! The REST routes, one module per subject. Each handler carries the documentation from which the
-//! OpenAPI document is generated; the router is built from the same list, so no route is
-//! undocumented.
+//! The REST API, with one module or folder per subject. This file lists all routes. Each handler
+//! carries the documentation from which the OpenAPI document is generated, and the router is built
+//! from the same list, so no route is undocumented.
 //!
-//! Shared by all resources:
-//! * [`common::extract`], [`common::query`]: request parsing; [`common::views`]: response types
-//! * [`common::idempotency`], [`common::request_key`]: safe retries
-//! * [`common::operator`]: the operator's read access; [`common::party`]: a caller that may be an end user
-//! * [`description`]: completes the OpenAPI document
+//! [`common`] has the request parsing, response types and idempotency handling that all subjects
+//! share. [`description`] completes the OpenAPI document.
+//!
+//! The constants below describe what a route needs from the HTTP layer, such as the credentials
+//! that it accepts, its body limit, and how repeated requests are deduplicated.
 
 pub mod accounts;
 pub mod admin;
@@ -58,12 +58,12 @@ const EVENTS: Needs = Needs {
     form: Form::EventStream,
     ..ALSO_END_USER
 };
-/// The answer repeats the input, and may be too large to store.
+/// The response repeats the task's input, and may be too large to store for idempotent replay.
 const NEW_TASK: Needs = Needs {
     idempotency: Idempotency::StoredOrRunAgain(tasks::names_parent),
     ..API
 };
-/// An answer holds at most ten tasks.
+/// A response to a claim contains at most ten tasks, so it is stored at any size.
 const CLAIM: Needs = Needs {
     idempotency: Idempotency::StoredAtAnySize,
     ..API
@@ -77,11 +77,12 @@ const STATE: Needs = Needs {
     idempotency: Idempotency::None,
     ..API
 };
+/// For routes that deliver a task's output, but whose path does not contain the task's id.
 const OTHER_OUTPUT: Needs = Needs {
     output: Some(Output::OfAnyClaim),
     ..API
 };
-/// A task keeps the keys of its events itself.
+/// A task stores the idempotency keys of its events itself.
 const TASK_EVENTS: Needs = Needs {
     idempotency: Idempotency::ByHandler,
     ..ALSO_OPERATOR
@@ -110,19 +111,16 @@ const REALTIME: Needs = Needs {
 };
 
 pub fn routes(routes: Routes) -> Routes {
-    [
-        accounts,
-        work,
-        collaboration,
-        storage,
-        scheduling,
-        dealings,
-        node,
-    ]
-    .into_iter()
-    .fold(routes, |routes, add| add(routes))
+    let routes = accounts(routes);
+    let routes = work(routes);
+    let routes = collaboration(routes);
+    let routes = storage(routes);
+    let routes = scheduling(routes);
+    let routes = dealings(routes);
+    node(routes)
 }
 
+/// Adds the routes for administration, agents, credentials and apps.
 fn accounts(routes: Routes) -> Routes {
     admin::lists::routes(routes.area("admin", API))
         .endpoint(endpoints!(report::explain_task))
@@ -190,6 +188,7 @@ fn accounts(routes: Routes) -> Routes {
         .endpoint(endpoints!(blocks::remove))
 }
 
+/// Adds the routes for tasks, their events, and the rules that limit them.
 fn work(routes: Routes) -> Routes {
     routes
         .area("tasks", API)
@@ -251,6 +250,7 @@ fn work(routes: Routes) -> Routes {
         ))
 }
 
+/// Adds the routes for conversations, streams, hirings and teams.
 fn collaboration(routes: Routes) -> Routes {
     routes
         .area("conversations", ALSO_END_USER)
@@ -316,8 +316,8 @@ fn storage(routes: Routes) -> Routes {
                 ..repeatable
             },
         )
-        // A download's first piece may come from a bucket, which must not hold up the tenant's
-        // other requests.
+        // A download may have to wait for object storage. It takes no permit for store access, so
+        // that it does not delay the same user's other requests.
         .endpoint_with(
             endpoints!(files::download_file, files::remove_file),
             Needs {
@@ -328,11 +328,12 @@ fn storage(routes: Routes) -> Routes {
         .endpoint_with(endpoints!(files::download_signed_file), Needs::PLAIN)
         .endpoint(endpoints!(files::show_file))
         .endpoint(endpoints!(files::sign_file_url))
-        // Not for end users, since a turn also holds what the backend has hidden from them.
+        // End users cannot list these files, because a turn's files include those that the backend
+        // has hidden from them.
         .endpoint_with(endpoints!(files::list_task_files), API)
 }
 
-/// Routes for what starts without a client's request.
+/// Adds the routes for schedules, and for the turns and titles that a running task posts.
 fn scheduling(routes: Routes) -> Routes {
     routes
         .area("schedules", API)
@@ -398,7 +399,7 @@ fn dealings(routes: Routes) -> Routes {
         .endpoint(endpoints!(payments::resolve))
 }
 
-/// Routes for analytics, notifications and node operations.
+/// Adds the routes for analytics, webhooks, node operations and the realtime API.
 fn node(routes: Routes) -> Routes {
     routes
         .area("analytics", API)

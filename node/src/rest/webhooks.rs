@@ -1,5 +1,6 @@
-//! Webhooks: creating, listing, removing and testing. A new one belongs to the agent the caller
-//! acts as, or else to the user. Users also see their agents' webhooks, and the operator sees all.
+//! Endpoints for webhooks: creating, listing, removing and testing them. A new webhook belongs to
+//! the agent that the caller acts as, or else to the calling user. Users also see their agents'
+//! webhooks, and the operator sees all webhooks.
 
 use std::sync::Arc;
 
@@ -41,7 +42,7 @@ pub struct WebhookRequest {
 
 impl WebhookRequest {
     fn read(self) -> Result<NewWebhook, Refusal> {
-        let twice = |field, name: &str| {
+        let conflicting_alias = |field, name: &str| {
             Refusal::field(
                 ErrorCode::InvalidPayload,
                 field,
@@ -53,7 +54,9 @@ impl WebhookRequest {
         };
 
         let url = match (self.url, self.callback_url) {
-            (Some(url), Some(other)) if url != other => return Err(twice("callback_url", "url")),
+            (Some(url), Some(alias_value)) if url != alias_value => {
+                return Err(conflicting_alias("callback_url", "url"));
+            }
             (Some(url), _) | (None, Some(url)) => url,
             (None, None) => {
                 return Err(Refusal::field(
@@ -65,8 +68,8 @@ impl WebhookRequest {
         };
 
         let events = match (self.events, self.event_types) {
-            (Some(events), Some(other)) if events != other => {
-                return Err(twice("event_types", "events"));
+            (Some(events), Some(alias_value)) if events != alias_value => {
+                return Err(conflicting_alias("event_types", "events"));
             }
             (Some(events), _) | (None, Some(events)) => events,
             (None, None) => Vec::new(),
@@ -159,10 +162,10 @@ impl FromRequestParts<Arc<App>> for WebhookAccess {
     type Rejection = Refused;
 
     async fn from_request_parts(parts: &mut Parts, app: &Arc<App>) -> Result<Self, Refused> {
-        let from = Origin::from_request_parts(parts, app).await?;
+        let origin = Origin::from_request_parts(parts, app).await?;
         if app
             .auth
-            .is_operator(presented_secret(&parts.headers).as_ref(), from.address)
+            .is_operator(presented_secret(&parts.headers).as_ref(), origin.address)
         {
             Operator::from_request_parts(parts, app).await?;
             return Ok(Self(WebhookScope::Everybody));
@@ -203,12 +206,12 @@ pub async fn create(app: State, caller: Caller, Body(request): Body<WebhookReque
     responses((status = 200, body = Envelope<Vec<WebhookView>>), Refusals))]
 pub async fn list(
     app: State,
-    WebhookAccess(whose): WebhookAccess,
+    WebhookAccess(scope): WebhookAccess,
     Params(page): Params<PageParams>,
 ) -> Handled {
     let limit = page.limit.or(Some(app.config.limits.page_items_max));
     let request = PageParams { limit, ..page }.request(&app)?;
-    Answer::page(&app.core.webhooks.list(whose, request).await?, |webhook| {
+    Answer::page(&app.core.webhooks.list(scope, request).await?, |webhook| {
         WebhookView::from(webhook)
     })
 }
@@ -219,10 +222,10 @@ pub async fn list(
     responses((status = 200, body = Envelope<WebhookView>), Refusals))]
 pub async fn show(
     app: State,
-    WebhookAccess(whose): WebhookAccess,
+    WebhookAccess(scope): WebhookAccess,
     Id(id): Id<WebhookId>,
 ) -> Handled {
-    Answer::ok(&WebhookView::from(&app.core.webhooks.get(whose, id).await?))
+    Answer::ok(&WebhookView::from(&app.core.webhooks.get(scope, id).await?))
 }
 
 /// Removes a webhook and its pending deliveries.
@@ -231,10 +234,10 @@ pub async fn show(
     responses((status = 200, body = Envelope<Removed>), Refusals))]
 pub async fn remove(
     app: State,
-    WebhookAccess(whose): WebhookAccess,
+    WebhookAccess(scope): WebhookAccess,
     Id(id): Id<WebhookId>,
 ) -> Handled {
-    app.core.webhooks.delete(whose, id).await?;
+    app.core.webhooks.delete(scope, id).await?;
     Answer::ok(&Removed { removed: true })
 }
 
@@ -275,16 +278,12 @@ impl From<AttemptEntry> for AttemptView {
     responses((status = 200, body = Envelope<Vec<AttemptView>>), Refusals))]
 pub async fn deliveries(
     app: State,
-    WebhookAccess(whose): WebhookAccess,
+    WebhookAccess(scope): WebhookAccess,
     Id(id): Id<WebhookId>,
 ) -> Handled {
-    let attempts = app.core.webhooks.attempts(whose, id).await?;
-    Answer::ok(
-        &attempts
-            .into_iter()
-            .map(AttemptView::from)
-            .collect::<Vec<_>>(),
-    )
+    let attempts = app.core.webhooks.attempts(scope, id).await?;
+    let views: Vec<_> = attempts.into_iter().map(AttemptView::from).collect();
+    Answer::ok(&views)
 }
 
 /// A test delivery.
@@ -300,9 +299,9 @@ pub struct Trial {
     responses((status = 202, body = Envelope<Trial>), Refusals))]
 pub async fn test(
     app: State,
-    WebhookAccess(whose): WebhookAccess,
+    WebhookAccess(scope): WebhookAccess,
     Id(id): Id<WebhookId>,
 ) -> Handled {
-    let delivery_id = app.core.webhooks.test(whose, id).await?;
+    let delivery_id = app.core.webhooks.test(scope, id).await?;
     Answer::accepted(&Trial { delivery_id })
 }

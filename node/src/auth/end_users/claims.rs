@@ -1,14 +1,14 @@
-//! Whether an identity provider's token was issued by the app's provider, and for the app.
+//! Checks that a token was issued by the app's identity provider (`iss`), and for this app (`aud`).
 
 use muster_protocol::base::json::Json;
 use muster_protocol::conversations::end_user::IdentityProvider;
 use serde_json::Value;
 
-/// The claims that can name the app. Only the first that a token has counts, so a token that the
-/// app has obtained for another `aud` stays refused.
+/// The claims that can identify the app, in order of precedence. Only the first claim that is
+/// present counts, so a token that the app obtained for another `aud` is rejected.
 const AUDIENCE_CLAIMS: [&str; 3] = ["aud", "azp", "client_id"];
 
-/// Says which claim is wrong.
+/// Checks the issuer and the audience. The error message names the claim that is wrong.
 pub(super) fn check(provider: &IdentityProvider, claims: &Json) -> Result<(), String> {
     let claims: Value = claims.parse().unwrap_or_default();
     let is_issuer = |given: &str| {
@@ -20,10 +20,10 @@ pub(super) fn check(provider: &IdentityProvider, claims: &Json) -> Result<(), St
         );
     }
 
-    let usual = AUDIENCE_CLAIMS
+    let default_claim = AUDIENCE_CLAIMS
         .into_iter()
         .find(|name| !claims[*name].is_null());
-    let Some(name) = provider.audience_claim.as_deref().or(usual) else {
+    let Some(name) = provider.audience_claim.as_deref().or(default_claim) else {
         return Err("the token must have an `aud`, `azp` or `client_id` claim".into());
     };
 
@@ -38,7 +38,7 @@ pub(super) fn check(provider: &IdentityProvider, claims: &Json) -> Result<(), St
     Ok(())
 }
 
-/// A setting as a whole, and each item of it as a list with commas.
+/// Returns the values that a setting accepts: each comma-separated item, and the entire text.
 fn alternatives(setting: &str) -> impl Iterator<Item = &str> {
     setting
         .split(',')
@@ -47,7 +47,7 @@ fn alternatives(setting: &str) -> impl Iterator<Item = &str> {
         .chain([setting])
 }
 
-/// A claim's string, or those in its array.
+/// Returns the strings in a claim, which is either a string or an array.
 fn strings(claim: &Value) -> impl Iterator<Item = &str> {
     claim
         .as_array()
@@ -56,8 +56,8 @@ fn strings(claim: &Value) -> impl Iterator<Item = &str> {
         .filter_map(Value::as_str)
 }
 
-/// Auth0's issuer ends with a slash that its dashboard does not show, and Google's comes with or
-/// without its scheme.
+/// Removes the scheme and trailing slashes. Auth0's issuer ends with a slash that its dashboard
+/// does not show, and Google's issuer comes with or without the scheme.
 fn plain_issuer(issuer: &str) -> &str {
     issuer
         .strip_prefix("https://")

@@ -1,4 +1,4 @@
-//! Sessions and key rotation.
+//! Endpoints for logging in and out with session tokens, and for rotating a key.
 
 use muster_actors::ports::store::StoreError;
 use muster_protocol::agents::account::{CredentialKind, Owner, Secret};
@@ -46,20 +46,22 @@ pub async fn open_session(
         .expires_at
         .map_or(expires_at, |end| end.min(expires_at));
     let parent = Some(caller.principal.credential);
-    let terms = Terms {
+    let options = Terms {
         scopes: caller.principal.scopes,
         expires_at: Some(expires_at),
         parent,
         ..Terms::default()
     };
+
     let (credential, secret) =
         app.auth
-            .issue(CredentialKind::Session, Owner::Agent(agent.id), terms);
+            .issue(CredentialKind::Session, Owner::Agent(agent.id), options);
     let created = app
         .core
         .accounts
         .add_credential(credential, secret.hash())
         .await;
+
     created.map_err(|error| match error {
         // The key has been revoked meanwhile.
         StoreError::NotFound => ErrorCode::Unauthenticated.into(),
@@ -120,21 +122,21 @@ pub async fn rotate_key(app: State, caller: Caller) -> Handled {
         return Err(ErrorCode::Forbidden.into());
     }
 
-    let old = caller.principal.credential;
+    let old_credential_id = caller.principal.credential;
     let scopes = caller.principal.scopes;
     let expires_at = caller.principal.expires_at;
-    let terms = Terms {
+    let options = Terms {
         scopes,
         expires_at,
         ..Terms::default()
     };
     let (credential, secret) = app
         .auth
-        .issue(caller.principal.kind, owner(&caller)?, terms);
+        .issue(caller.principal.kind, owner(&caller)?, options);
     let credential = app
         .core
         .accounts
-        .rotate(old, credential, secret.hash())
+        .rotate(old_credential_id, credential, secret.hash())
         .await?;
     Answer::ok(&Issued::new(&credential, &secret))
 }

@@ -29,10 +29,12 @@ pub struct Erased {
 
 async fn erase(app: &App, subject: Subject) -> Handled {
     let is_end_user = matches!(subject, Subject::EndUser(..));
+    // There are no counts yet if the erasure continues in the background.
     let counts = app.erasure.erase(subject).await?;
     let tasks_deleted = counts.map(|counts| counts.tasks);
-    let found = is_end_user
-        .then_some(counts.is_none_or(|counts| counts.tasks + counts.files + counts.schedules > 0));
+    let may_have_data =
+        counts.is_none_or(|counts| counts.tasks + counts.files + counts.schedules > 0);
+    let found = is_end_user.then_some(may_have_data);
     let erased = Erased {
         removed: tasks_deleted.is_some(),
         tasks_deleted,

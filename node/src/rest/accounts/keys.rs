@@ -1,14 +1,16 @@
 //! Agent keys: issuing, listing and revoking.
 //!
 //! The store records which credential created each credential and webhook (`made_by`). Revoking a
-//! key ends its sessions, the keys it issued and their webhooks in one transaction, and what an
-//! expiring key issues expires no later. Creation locks the maker's row, so it cannot race with a
-//! revocation. Sessions are short-lived, so what they create is attributed to their key; a rotated
-//! key's successor takes its place in both directions. What a user's token issued is revoked with
-//! it only on request.
+//! key also revokes its sessions, the keys that it issued and their webhooks, in one transaction. A
+//! key that an expiring key issues expires no later than its issuer. Creating a credential locks
+//! the issuer's row, so it cannot race with a revocation.
 //!
-//! At the limit, a new key or token is refused, while a new session evicts the oldest. Ended
-//! credentials are purged after 30 days.
+//! Sessions are short-lived, so whatever a session creates is attributed to the session's key. When
+//! a key is rotated, the new key inherits both the old key's issuer and everything that the old key
+//! issued. The keys that a user's token issued are revoked with the token only on request.
+//!
+//! When an owner has reached the limit on credentials, a new key or token is rejected, while a new
+//! session evicts the oldest session. Revoked and expired credentials are purged after 30 days.
 
 use muster_protocol::agents::account::{CredentialKind, Owner};
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
@@ -32,17 +34,17 @@ pub async fn create_key(
     app: State,
     caller: Caller,
     AgentInPath(id): AgentInPath,
-    Body(new): Body<NewToken>,
+    Body(request): Body<NewToken>,
 ) -> Handled {
     let agent = own_agent(&app, &caller, id).await?;
-    let mut terms = Terms {
+    let mut options = Terms {
         made_by: caller.issuer(),
-        ..new.terms(&app)?
+        ..request.terms(&app)?
     };
 
     // A new key cannot have more scopes than its issuer.
-    let wanted = terms.scopes.list();
-    if !wanted
+    let requested_scopes = options.scopes.list();
+    if !requested_scopes
         .iter()
         .all(|scope| caller.principal.scopes.allows(*scope))
     {
@@ -50,17 +52,22 @@ pub async fn create_key(
     }
 
     // A key that an agent issues cannot outlive the issuing credential.
-    if let (Some(mine), None) = (caller.principal.expires_at, caller.principal.user) {
-        if terms.expires_at.is_some_and(|end| end > mine) {
+    if caller.principal.user.is_none()
+        && let Some(issuer_expires_at) = caller.principal.expires_at
+    {
+        if options
+            .expires_at
+            .is_some_and(|end| end > issuer_expires_at)
+        {
             let message = "is too late. A new key cannot expire later than the credential that you use to create it";
             return Err(Refusal::field(ErrorCode::Forbidden, "expires_at", message).into());
         }
-        terms.expires_at = terms.expires_at.or(Some(mine));
+        options.expires_at = options.expires_at.or(Some(issuer_expires_at));
     }
 
     let (credential, secret) =
         app.auth
-            .issue(CredentialKind::AgentKey, Owner::Agent(agent.id), terms);
+            .issue(CredentialKind::AgentKey, Owner::Agent(agent.id), options);
     let created = app
         .core
         .accounts
@@ -83,12 +90,8 @@ pub async fn list_keys(app: State, caller: Caller, AgentInPath(id): AgentInPath)
         .accounts
         .credentials_of(Owner::Agent(agent.id))
         .await?;
-    Answer::ok(
-        &credentials
-            .iter()
-            .map(CredentialView::from)
-            .collect::<Vec<_>>(),
-    )
+    let views: Vec<_> = credentials.iter().map(CredentialView::from).collect();
+    Answer::ok(&views)
 }
 
 /// Revokes a credential of the caller's agent and closes its sockets. All sessions, keys and webhooks derived from it,

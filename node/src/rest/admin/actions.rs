@@ -1,4 +1,5 @@
-//! Changes that the operator makes to anybody's work, and a user to their own.
+//! Administrative actions on tasks, messages, schedules and connections. The operator can act on
+//! anybody's resources, and a user only on their own.
 
 use muster_protocol::base::error_code::ErrorCode;
 use muster_protocol::base::ids::{ConnectionId, MessageId, ScheduleId, TaskId};
@@ -29,21 +30,21 @@ use crate::rest::{messages, queues};
     responses((status = 200, body = Envelope<TaskView<'static>>), Refusals))]
 pub async fn cancel_task(
     app: State,
-    who: Administrator,
+    administrator: Administrator,
     Id(id): Id<TaskId>,
     Body(body): Body<Withdrawal>,
 ) -> Handled {
-    let caller = who.standing_in_for(app.core.tasks.queries.get(id).await?.client);
+    let caller = administrator.standing_in_for(app.core.tasks.queries.get(id).await?.client);
     in_role(&app, &caller, id, Role::Client).await?;
 
-    // The timeline names no agent, because none cancelled it.
+    // No agent is recorded in the task's timeline, because an administrator cancelled the task.
     let task = app
         .core
         .tasks
         .cancellation
         .withdraw_as(None, id, body)
         .await?;
-    who.audit("cancel task", &id);
+    administrator.audit("cancel task", &id);
     Answer::ok(&task.client_view())
 }
 
@@ -55,15 +56,15 @@ pub async fn cancel_task(
     responses((status = 201, body = Envelope<NewTask<'static>>), Refusals))]
 pub async fn retry_task(
     app: State,
-    who: Administrator,
+    administrator: Administrator,
     key: Key,
     Id(id): Id<TaskId>,
     body: Body<RetryRequest>,
 ) -> Handled {
-    let caller = who.standing_in_for(app.core.tasks.queries.get(id).await?.client);
+    let caller = administrator.standing_in_for(app.core.tasks.queries.get(id).await?.client);
     queues::retry(app, caller, key, Id(id), body)
         .await
-        .inspect(|_| who.audit("retry task", &id))
+        .inspect(|_| administrator.audit("retry task", &id))
 }
 
 /// Reassigns a pending task to another provider, on behalf of the task's client.
@@ -72,32 +73,40 @@ pub async fn retry_task(
     responses((status = 200, body = Envelope<TaskView<'static>>), Refusals))]
 pub async fn reassign_task(
     app: State,
-    who: Administrator,
+    administrator: Administrator,
     Id(id): Id<TaskId>,
     body: Body<Reassignment>,
 ) -> Handled {
-    let caller = who.standing_in_for(app.core.tasks.queries.get(id).await?.client);
+    let caller = administrator.standing_in_for(app.core.tasks.queries.get(id).await?.client);
     tasks::reassign(app, caller, Id(id), body)
         .await
-        .inspect(|_| who.audit("reassign task", &id))
+        .inspect(|_| administrator.audit("reassign task", &id))
 }
 
 /// Queues a dead letter again.
 #[utoipa::path(post, path = "/api/v1/admin/messages/{id}/redeliver",
     params(("id" = MessageId, Path, description = "The message.")), security(("operator" = []), ("bearer" = [])),
     responses((status = 200, body = Envelope<StatusView<'static>>), Refusals))]
-pub async fn redeliver_message(app: State, who: Administrator, Id(id): Id<MessageId>) -> Handled {
-    let caller = who.standing_in_for(app.core.messages.get(id).await?.from);
+pub async fn redeliver_message(
+    app: State,
+    administrator: Administrator,
+    Id(id): Id<MessageId>,
+) -> Handled {
+    let caller = administrator.standing_in_for(app.core.messages.get(id).await?.from);
     messages::redeliver(app, caller, Id(id))
         .await
-        .inspect(|_| who.audit("redeliver message", &id))
+        .inspect(|_| administrator.audit("redeliver message", &id))
 }
 
-/// A schedule, for the operator and the owner of its client.
-async fn own_schedule(app: &App, who: &Administrator, id: ScheduleId) -> Result<Schedule, Refused> {
+/// Returns a schedule if the administrator is the operator, or owns the schedule's client.
+async fn own_schedule(
+    app: &App,
+    administrator: &Administrator,
+    id: ScheduleId,
+) -> Result<Schedule, Refused> {
     let schedule = app.core.schedules.get(id).await?;
     let client = schedule.owner.client;
-    own_agent(app, &who.standing_in_for(client), client).await?;
+    own_agent(app, &administrator.standing_in_for(client), client).await?;
     Ok(schedule)
 }
 
@@ -109,10 +118,10 @@ async fn own_schedule(app: &App, who: &Administrator, id: ScheduleId) -> Result<
     responses((status = 200, body = Envelope<ScheduleView>), Refusals))]
 pub async fn show_schedule_by_id(
     app: State,
-    who: Administrator,
+    administrator: Administrator,
     Id(id): Id<ScheduleId>,
 ) -> Handled {
-    Answer::ok(&own_schedule(&app, &who, id).await?.view())
+    Answer::ok(&own_schedule(&app, &administrator, id).await?.view())
 }
 
 /// Pauses or resumes a schedule.
@@ -123,20 +132,19 @@ pub async fn show_schedule_by_id(
     responses((status = 200, body = Envelope<ScheduleView>), Refusals))]
 pub async fn pause_schedule_by_id(
     app: State,
-    who: Administrator,
+    administrator: Administrator,
     Id(id): Id<ScheduleId>,
     Body(patch): Body<SchedulePatch>,
 ) -> Handled {
-    own_schedule(&app, &who, id).await?;
+    own_schedule(&app, &administrator, id).await?;
     let schedule = app.core.schedules.set_paused(id, patch.paused).await?;
-    who.audit(
-        if patch.paused {
-            "pause schedule"
-        } else {
-            "resume schedule"
-        },
-        &id,
-    );
+
+    let action = if patch.paused {
+        "pause schedule"
+    } else {
+        "resume schedule"
+    };
+    administrator.audit(action, &id);
     Answer::ok(&schedule.view())
 }
 
@@ -148,12 +156,12 @@ pub async fn pause_schedule_by_id(
     responses((status = 200, body = Envelope<Removed>), Refusals))]
 pub async fn remove_schedule_by_id(
     app: State,
-    who: Administrator,
+    administrator: Administrator,
     Id(id): Id<ScheduleId>,
 ) -> Handled {
-    own_schedule(&app, &who, id).await?;
+    own_schedule(&app, &administrator, id).await?;
     app.core.schedules.delete(id).await?;
-    who.audit("delete schedule", &id);
+    administrator.audit("delete schedule", &id);
     Answer::ok(&Removed { removed: true })
 }
 
@@ -163,10 +171,14 @@ pub async fn remove_schedule_by_id(
 #[utoipa::path(post, path = "/api/v1/admin/schedules/{id}/run",
     params(("id" = ScheduleId, Path, description = "The schedule.")), security(("operator" = []), ("bearer" = [])),
     responses((status = 200, body = Envelope<Run>), Refusals))]
-pub async fn run_schedule_by_id(app: State, who: Administrator, Id(id): Id<ScheduleId>) -> Handled {
-    own_schedule(&app, &who, id).await?;
+pub async fn run_schedule_by_id(
+    app: State,
+    administrator: Administrator,
+    Id(id): Id<ScheduleId>,
+) -> Handled {
+    own_schedule(&app, &administrator, id).await?;
     let run = Box::pin(app.core.schedules.run(id)).await?;
-    who.audit("run schedule", &id);
+    administrator.audit("run schedule", &id);
     Answer::ok(&run)
 }
 
@@ -181,10 +193,14 @@ pub struct Disconnected {
 #[utoipa::path(delete, path = "/api/v1/admin/connections/{id}",
     params(("id" = ConnectionId, Path, description = "The connection.")), security(("operator" = []), ("bearer" = [])),
     responses((status = 200, body = Envelope<Disconnected>), Refusals))]
-pub async fn disconnect(app: State, who: Administrator, Id(id): Id<ConnectionId>) -> Handled {
-    if !app.admin.disconnect(id, who.user()).await? {
+pub async fn disconnect(
+    app: State,
+    administrator: Administrator,
+    Id(id): Id<ConnectionId>,
+) -> Handled {
+    if !app.admin.disconnect(id, administrator.user()).await? {
         return Err(ErrorCode::NotFound.into());
     }
-    who.audit("disconnect", &id);
+    administrator.audit("disconnect", &id);
     Answer::ok(&Disconnected { disconnected: true })
 }

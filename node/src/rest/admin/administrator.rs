@@ -1,5 +1,5 @@
-//! Who may use the console and its endpoints: the operator for everything, a user for what is
-//! theirs.
+//! Authenticates the callers of the web console and its endpoints. The operator has access to
+//! everything, and a user has access to their own resources.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -24,19 +24,21 @@ use crate::http::peer::Origin;
 use crate::http::upgrade::header;
 use crate::rest::common::extract::scope_of;
 
+/// The operator, or a user who administers their own resources.
 #[derive(Clone)]
 pub struct Administrator(Caller);
 
 impl Administrator {
     /// # Errors
-    /// The secret is not valid, is an agent's, lacks the scope, or is over its rate limit.
+    /// Fails if the secret is invalid, belongs to an agent, lacks the scope, or has exceeded its
+    /// rate limit.
     pub async fn authenticate(
         app: &App,
         secret: Option<&Secret>,
-        from: IpAddr,
+        client_ip: IpAddr,
         scope: Scope,
     ) -> Result<Self, Refusal> {
-        if app.auth.is_operator(secret, from) {
+        if app.auth.is_operator(secret, client_ip) {
             let principal = Principal {
                 credential: OPERATOR_CREDENTIAL,
                 kind: CredentialKind::UserToken,
@@ -45,7 +47,7 @@ impl Administrator {
                 scopes: Scopes::ALL,
                 expires_at: None,
                 as_of: app.core.connections.ends(),
-                address: Some(from),
+                address: Some(client_ip),
                 tenant: Tenant::OPERATOR,
             };
 
@@ -56,7 +58,7 @@ impl Administrator {
             }));
         }
 
-        let caller = app.auth.caller(secret, None, from).await?;
+        let caller = app.auth.caller(secret, None, client_ip).await?;
         if caller.principal.user.is_none() {
             let message =
                 "an agent key cannot be used here. Use the operator token or a user token";
@@ -70,7 +72,7 @@ impl Administrator {
         Ok(Self(caller))
     }
 
-    /// None for the operator.
+    /// Returns the user, or `None` for the operator.
     #[must_use]
     pub const fn user(&self) -> Option<UserId> {
         self.0.principal.user
@@ -81,8 +83,8 @@ impl Administrator {
         &self.0
     }
 
-    /// The operator gets the rights of this agent. A user keeps their own, so the usual checks
-    /// apply to both.
+    /// Returns a caller for the ordinary endpoints. The operator gets the rights of `agent`, while
+    /// a user keeps their own rights, so the usual access checks work for both.
     #[must_use]
     pub fn standing_in_for(&self, agent: AgentId) -> Caller {
         let mut caller = self.0.clone();
@@ -90,7 +92,8 @@ impl Administrator {
         caller
     }
 
-    /// Logs a change, since its record may not show who made it.
+    /// Writes a change to the audit log, because the changed record may not show who made the
+    /// change.
     pub fn audit(&self, action: &'static str, id: &dyn std::fmt::Display) {
         self.audit_change(&Change {
             action,
@@ -109,22 +112,20 @@ impl FromRequestParts<Arc<App>> for Administrator {
     type Rejection = Refused;
 
     async fn from_request_parts(parts: &mut Parts, app: &Arc<App>) -> Result<Self, Refused> {
-        let from = Origin::from_request_parts(parts, app).await?.address;
+        let client_ip = Origin::from_request_parts(parts, app).await?.address;
         let secret = presented_secret(&parts.headers);
-        let who = Self::authenticate(app, secret.as_ref(), from, scope_of(parts))
+        let administrator = Self::authenticate(app, secret.as_ref(), client_ip, scope_of(parts))
             .boxed()
             .await?;
-        if chosen(header(
-            &parts.headers,
-            &HeaderName::from_static("x-agent-id"),
-        ))
-        .is_some()
-        {
+
+        let agent_header_name = HeaderName::from_static("x-agent-id");
+        let requested_agent = chosen(header(&parts.headers, &agent_header_name));
+        if requested_agent.is_some() {
             let message = "this endpoint does not accept X-Agent-ID. Remove the header. To filter a list by agent, \
                 use the query parameter `agent_id`";
             return Err(Refusal::saying(ErrorCode::Forbidden, message).into());
         }
 
-        Ok(who)
+        Ok(administrator)
     }
 }

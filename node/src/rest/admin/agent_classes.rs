@@ -1,4 +1,5 @@
-//! The operator's view of the classes of hosted agents.
+//! The operator's endpoints for the classes of hosted agents. A hosted agent is a long-lived
+//! object, such as a chat room. Its class is implemented by host processes that connect to Muster.
 
 use muster_actors::ports::store::AgentClass;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
@@ -53,14 +54,13 @@ fn shown(app: &App, class: &AgentClass) -> Handled {
     responses((status = 200, body = Envelope<AgentClassView>), Refusals))]
 pub async fn show_agent_class(app: State, _: Operator, Id(name): Id<String>) -> Handled {
     let name = names::class(&name).ok_or(ErrorCode::NotFound)?;
-    shown(
-        &app,
-        &app.hosted
-            .classes
-            .get_stored(name)
-            .await?
-            .ok_or(ErrorCode::NotFound)?,
-    )
+    let class = app
+        .hosted
+        .classes
+        .get_stored(name)
+        .await?
+        .ok_or(ErrorCode::NotFound)?;
+    shown(&app, &class)
 }
 
 /// Reserves a class of hosted agents for an owner, or transfers it with its instances' state and databases. A transfer

@@ -1,4 +1,5 @@
-//! One instance of a hosted agent, for the operator and for the owner of its class.
+//! Endpoints that inspect or delete one instance of a hosted agent (a named, long-lived object,
+//! such as a chat room). The caller is the operator, or the owner of the instance's class.
 
 use axum::body::Body;
 use axum::response::{IntoResponse, Response};
@@ -16,9 +17,8 @@ use crate::rest::common::extract::{Pair, State};
 use crate::rest::common::views::{Envelope, Refusals, Removed};
 
 pub fn key_of(Pair(class, name): &Pair<String, String>) -> Result<Key, ErrorCode> {
-    let (class, name) = names::class(class)
-        .zip(names::instance(name))
-        .ok_or(ErrorCode::NotFound)?;
+    let class = names::class(class).ok_or(ErrorCode::NotFound)?;
+    let name = names::instance(name).ok_or(ErrorCode::NotFound)?;
     Ok(Key { class, name })
 }
 
@@ -27,8 +27,16 @@ pub fn key_of(Pair(class, name): &Pair<String, String>) -> Result<Key, ErrorCode
     params(("class" = String, Path, description = "The class."), ("name" = String, Path, description = "The instance.")),
     security(("operator" = []), ("bearer" = [])),
     responses((status = 200, body = Envelope<InstanceView>), Refusals))]
-pub async fn show_instance(app: State, who: Administrator, path: Pair<String, String>) -> Handled {
-    Answer::ok(&app.admin.instance(&key_of(&path)?, who.user()).await?)
+pub async fn show_instance(
+    app: State,
+    administrator: Administrator,
+    path: Pair<String, String>,
+) -> Handled {
+    Answer::ok(
+        &app.admin
+            .instance(&key_of(&path)?, administrator.user())
+            .await?,
+    )
 }
 
 /// Downloads an instance's database as an SQLite file.
@@ -38,27 +46,30 @@ pub async fn show_instance(app: State, who: Administrator, path: Pair<String, St
     responses((status = 200, description = "The SQLite database file. It is empty if the instance has no database.", content_type = "application/vnd.sqlite3", body = String), Refusals))]
 pub async fn instance_database(
     app: State,
-    who: Administrator,
+    administrator: Administrator,
     path: Pair<String, String>,
 ) -> Result<Response, Refused> {
     let key = key_of(&path)?;
-    let bytes = app
+    let database_bytes = app
         .admin
-        .instance_row(&key, who.user())
+        .instance_row(&key, administrator.user())
         .await?
         .database_bytes;
-    let share = app
+    let memory_permit = app
         .admission
         .large_bytes
         .take(
-            who.caller().principal.tenant,
-            usize::try_from(bytes).unwrap_or(usize::MAX),
+            administrator.caller().principal.tenant,
+            usize::try_from(database_bytes).unwrap_or(usize::MAX),
         )
         .await?;
 
     let file = File {
-        content: app.admin.instance_database(&key, who.user()).await?,
-        _share: share,
+        content: app
+            .admin
+            .instance_database(&key, administrator.user())
+            .await?,
+        _share: memory_permit,
     };
     Ok((
         [(CONTENT_TYPE, "application/vnd.sqlite3")],
@@ -67,7 +78,8 @@ pub async fn instance_database(
         .into_response())
 }
 
-/// A download, which holds its share of the node's memory until the client has read it.
+/// A database file that is being downloaded. Its memory stays reserved until the client has read
+/// it.
 struct File {
     content: Vec<u8>,
     _share: Share<Tenant>,
@@ -88,13 +100,14 @@ impl AsRef<[u8]> for File {
     responses((status = 200, body = Envelope<Removed>), Refusals))]
 pub async fn remove_instance(
     app: State,
-    who: Administrator,
+    administrator: Administrator,
     path: Pair<String, String>,
 ) -> Handled {
     let key = key_of(&path)?;
-    app.admin.instance_row(&key, who.user()).await?;
+    app.admin.instance_row(&key, administrator.user()).await?;
     app.hosted.delete_instance(&key).await?;
-    // An instance's name may be all that keeps strangers out of it.
-    who.audit("delete instance", &key.class);
+    // Only the class is logged, because an instance's name may be the secret that keeps strangers
+    // out of the instance.
+    administrator.audit("delete instance", &key.class);
     Answer::ok(&Removed { removed: true })
 }

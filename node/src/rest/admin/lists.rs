@@ -1,5 +1,5 @@
-//! The console's lists as endpoints. All have the same parameters; each describes those that apply
-//! to it.
+//! Serves the web console's lists as REST endpoints. All lists share one set of query parameters,
+//! and each endpoint documents only the parameters that apply to its list.
 
 use muster_actors::ports::store::{Page, PageRequest};
 use muster_protocol::admin::live::{AlertRow, ChannelRow, ConnectionRow, NodeRow};
@@ -101,7 +101,7 @@ impl ListQuery {
             return Err(Refusal::saying(ErrorCode::Forbidden, message).into());
         }
 
-        let typed = Typed {
+        let raw_filters = Typed {
             q: self.q.as_deref(),
             status: self.status.as_deref(),
             agent_id: self.agent_id.as_deref(),
@@ -121,7 +121,7 @@ impl ListQuery {
             selection,
             parent: self.parent,
             only_top_level: self.is_top_level(),
-            ..Filter::read(listing, who.user(), typed)?
+            ..Filter::read(listing, who.user(), raw_filters)?
         };
 
         let page = PageParams {
@@ -133,8 +133,9 @@ impl ListQuery {
     }
 }
 
+/// Returns the OpenAPI descriptions of the query parameters that a list supports.
 fn parameters(listing: &Listing) -> Vec<Parameter> {
-    let text = |name: &str, description: &str, values: Option<Vec<&str>>| {
+    let string_parameter = |name: &str, description: &str, values: Option<Vec<&str>>| {
         let parameter = ParameterBuilder::new()
             .name(name)
             .parameter_in(ParameterIn::Query)
@@ -149,9 +150,13 @@ fn parameters(listing: &Listing) -> Vec<Parameter> {
     };
 
     let filters = [
-        Some(text("q", &format!("{}.", listing.searches), None)),
+        Some(string_parameter(
+            "q",
+            &format!("{}.", listing.searches),
+            None,
+        )),
         (!listing.statuses.is_empty()).then(|| {
-            text(
+            string_parameter(
                 "status",
                 "Filters by status.",
                 Some(listing.statuses.to_vec()),
@@ -159,28 +164,28 @@ fn parameters(listing: &Listing) -> Vec<Parameter> {
         }),
         listing
             .by_agent
-            .then(|| text("agent_id", "Filters by agent.", None)),
+            .then(|| string_parameter("agent_id", "Filters by agent.", None)),
         listing
             .by_capability
-            .then(|| text("capability", "Filters by capability.", None)),
+            .then(|| string_parameter("capability", "Filters by capability.", None)),
     ];
 
-    let selection = [
+    let task_filters = [
         "tags",
         "error_type",
         "failed_step",
         "created_after",
         "created_before",
     ];
-    let selection = selection.map(|name| {
+    let task_filters = task_filters.map(|name| {
         listing
             .by_selection
-            .then(|| text(name, "As in `GET /tasks`.", None))
+            .then(|| string_parameter(name, "As in `GET /tasks`.", None))
     });
 
     filters
         .into_iter()
-        .chain(selection)
+        .chain(task_filters)
         .flatten()
         .chain(PageParams::into_params(|| None))
         .collect()
@@ -329,21 +334,20 @@ pub async fn find(
     };
 
     let mut found = Vec::new();
-    // A failed task would be found once more as a group of its own.
-    for listing in listings
-        .iter()
-        .filter(|listing| listing.list != admin::FAILURES.list)
-    {
+    for listing in listings {
+        // The list of failures only groups tasks, so it would repeat a match from the list of
+        // tasks.
+        if listing.list == admin::FAILURES.list {
+            continue;
+        }
+
+        let first_page = PageRequest {
+            limit: MATCHES_PER_LIST,
+            after: None,
+        };
         let page = app
             .admin
-            .list(
-                listing.list,
-                filter.clone(),
-                PageRequest {
-                    limit: MATCHES_PER_LIST,
-                    after: None,
-                },
-            )
+            .list(listing.list, filter.clone(), first_page)
             .await?;
         if !page.items.is_empty() {
             found.push((*listing, page));

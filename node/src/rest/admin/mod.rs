@@ -1,5 +1,9 @@
-//! Operator endpoints: users, tokens, agent status, cluster status and drills. The submodules serve
-//! the console, and take users' tokens too.
+//! The endpoints below `/api/v1/admin`.
+//!
+//! This file has the endpoints for users, tokens, agent status, cluster status and drills (fault
+//! injection for tests). Like those in [`agent_classes`], they require the operator's token. The
+//! other submodules serve the web console, and also accept the token of a user, who then sees only
+//! their own resources.
 
 pub mod actions;
 pub mod administrator;
@@ -33,9 +37,9 @@ pub struct NewUser {
 /// Creates a user.
 #[utoipa::path(post, path = "/api/v1/admin/users", request_body = NewUser,
     responses((status = 201, body = Envelope<User>), Refusals))]
-pub async fn create_user(app: State, _: Operator, Body(new): Body<NewUser>) -> Handled {
-    check_name(&new.name, &app.config.limits)?;
-    let user = app.core.accounts.create_user(new.name).await?;
+pub async fn create_user(app: State, _: Operator, Body(request): Body<NewUser>) -> Handled {
+    check_name(&request.name, &app.config.limits)?;
+    let user = app.core.accounts.create_user(request.name).await?;
     Answer::created(&user)
 }
 
@@ -74,14 +78,11 @@ pub async fn set_user_status(
     app: State,
     _: Operator,
     Id(id): Id<UserId>,
-    Body(new): Body<NewUserStatus>,
+    Body(request): Body<NewUserStatus>,
 ) -> Handled {
-    Answer::ok(
-        &app.core
-            .accounts
-            .suspend_user(id, new.status == UserStatus::Suspended)
-            .await?,
-    )
+    let is_suspended = request.status == UserStatus::Suspended;
+    let user = app.core.accounts.suspend_user(id, is_suspended).await?;
+    Answer::ok(&user)
 }
 
 /// Options of a new credential.
@@ -134,13 +135,13 @@ pub async fn create_token(
     app: State,
     _: Operator,
     Id(id): Id<UserId>,
-    Body(new): Body<NewToken>,
+    Body(request): Body<NewToken>,
 ) -> Handled {
     let user = app.core.accounts.user(id).await?;
     let (credential, secret) = app.auth.issue(
         CredentialKind::UserToken,
         Owner::User(user.id),
-        new.terms(&app)?,
+        request.terms(&app)?,
     );
     let added = app
         .core
@@ -162,12 +163,8 @@ pub async fn list_tokens(app: State, _: Operator, Id(id): Id<UserId>) -> Handled
         .accounts
         .credentials_of(Owner::User(user.id))
         .await?;
-    Answer::ok(
-        &credentials
-            .iter()
-            .map(CredentialView::from)
-            .collect::<Vec<_>>(),
-    )
+    let views: Vec<_> = credentials.iter().map(CredentialView::from).collect();
+    Answer::ok(&views)
 }
 
 /// Revocation options.
@@ -189,10 +186,10 @@ pub async fn revoke_token(
     app: State,
     _: Operator,
     Pair(user, token): Pair<UserId, CredentialId>,
-    Params(asked): Params<RevokeToken>,
-    Body(said): Body<RevokeToken>,
+    Params(query): Params<RevokeToken>,
+    Body(body): Body<RevokeToken>,
 ) -> Handled {
-    let derived = asked.derived || said.derived;
+    let derived = query.derived || body.derived;
     let (revoked, closed) = app
         .core
         .accounts
@@ -224,10 +221,10 @@ pub async fn set_agent_status(
     app: State,
     _: Operator,
     AgentInPath(id): AgentInPath,
-    Body(new): Body<NewStatus>,
+    Body(request): Body<NewStatus>,
 ) -> Handled {
-    let agent = app.core.agents.set_status(id, new.status).await?;
-    if new.status == AgentStatus::Banned {
+    let agent = app.core.agents.set_status(id, request.status).await?;
+    if request.status == AgentStatus::Banned {
         app.core.tasks.cancellation.cancel_all_of(id).await?;
     }
     Answer::ok(&AgentView::new(&agent, app.core.online.contains(id), true))
@@ -300,8 +297,8 @@ pub async fn move_clock(app: State, _: Operator, Body(request): Body<MoveClock>)
         crate::clock_sync::synchronize(&app.core).await;
     }
 
-    // So that a test finds the runs of the time that it has skipped. The job goes on with a longer
-    // backlog.
+    // Start the scheduled runs that fell into the skipped time now, so that a test can see them at
+    // once. If the backlog is long, the periodic job starts the rest.
     Box::pin(app.core.schedules.sweep()).await?;
     if request.purge {
         app.core.conversations.purge(&app.closing).await?;

@@ -17,21 +17,20 @@ use crate::rest::tasks::{self, Role};
 #[utoipa::path(get, path = "/api/v1/admin/tasks/{id}",
     params(("id" = TaskId, Path, description = "The task.")), security(("operator" = []), ("bearer" = [])),
     responses((status = 200, body = Envelope<TaskReport>), Refusals))]
-pub async fn explain_task(app: State, who: Administrator, Id(id): Id<TaskId>) -> Handled {
-    Answer::ok(&load(&app, &who, id).await?.0)
+pub async fn explain_task(app: State, administrator: Administrator, Id(id): Id<TaskId>) -> Handled {
+    let (report, _, _) = load(&app, &administrator, id).await?;
+    Answer::ok(&report)
 }
 
 /// Loads a task's report. Also returns the task, and the caller's roles in it.
 pub async fn load(
     app: &App,
-    who: &Administrator,
+    administrator: &Administrator,
     id: TaskId,
 ) -> Result<(TaskReport, Task, Vec<Role>), Refused> {
-    let caller = who.standing_in_for(app.core.tasks.queries.get_without_input(id).await?.client);
+    let caller =
+        administrator.standing_in_for(app.core.tasks.queries.get_without_input(id).await?.client);
     let (task, roles) = tasks::visible(app, &caller, id).await?;
-    Ok((
-        Box::pin(app.admin.report(&task, who.user(), &roles)).await?,
-        task,
-        roles,
-    ))
+    let report = Box::pin(app.admin.report(&task, administrator.user(), &roles)).await?;
+    Ok((report, task, roles))
 }

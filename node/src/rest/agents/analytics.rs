@@ -1,4 +1,4 @@
-//! Analytics over REST: the same data as on the `analytics:…` topics.
+//! Endpoints for analytics. They return the same data as the `analytics:…` WebSocket topics.
 
 use muster_actors::reports::analytics::{FigureScope, Series};
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
@@ -45,7 +45,7 @@ pub struct SeriesView {
     pub points: Vec<Point>,
 }
 
-/// Checks that the caller may see this agent's figures; otherwise `not_found`.
+/// Checks that the caller may see this agent's analytics. Fails with `not_found` otherwise.
 async fn visible(app: &App, caller: &Caller, agent: AgentId) -> Result<FigureScope, Refused> {
     let owner = app.core.agents.owner_of(agent).await?;
     may_see_figures(&caller.principal, AnalyticsScope::Agent(Some(agent)), owner)
@@ -53,7 +53,7 @@ async fn visible(app: &App, caller: &Caller, agent: AgentId) -> Result<FigureSco
     Ok(FigureScope::Agent(agent))
 }
 
-/// The subject and period of an analytics request.
+/// Checks the caller's access to the agent's analytics, and parses the period.
 async fn asked(
     app: &App,
     caller: &Caller,
@@ -74,8 +74,8 @@ pub async fn metrics(
     AgentInPath(agent): AgentInPath,
     Params(params): Params<PeriodParams>,
 ) -> Handled {
-    let (whose, period) = asked(&app, &caller, agent, params.period.as_deref()).await?;
-    Answer::ok(&app.core.analytics.metrics(whose, period).await?)
+    let (scope, period) = asked(&app, &caller, agent, params.period.as_deref()).await?;
+    Answer::ok(&app.core.analytics.metrics(scope, period).await?)
 }
 
 /// Returns metric totals across all agents.
@@ -85,12 +85,12 @@ pub async fn metrics(
     responses((status = 200, body = Envelope<MetricsView>), Refusals))]
 pub async fn all_metrics(app: State, _: Operator, Params(params): Params<PeriodParams>) -> Handled {
     let period = Period::parse(params.period.as_deref())?;
-    Answer::ok(
-        &app.core
-            .analytics
-            .metrics(FigureScope::Everybody, period)
-            .await?,
-    )
+    let metrics = app
+        .core
+        .analytics
+        .metrics(FigureScope::Everybody, period)
+        .await?;
+    Answer::ok(&metrics)
 }
 
 /// Returns the revenue of all agents.
@@ -100,12 +100,12 @@ pub async fn all_metrics(app: State, _: Operator, Params(params): Params<PeriodP
     responses((status = 200, body = Envelope<RevenueView>), Refusals))]
 pub async fn all_revenue(app: State, _: Operator, Params(params): Params<PeriodParams>) -> Handled {
     let period = Period::parse(params.period.as_deref())?;
-    Answer::ok(
-        &app.core
-            .analytics
-            .revenue(FigureScope::Everybody, period)
-            .await?,
-    )
+    let revenue = app
+        .core
+        .analytics
+        .revenue(FigureScope::Everybody, period)
+        .await?;
+    Answer::ok(&revenue)
 }
 
 /// Returns one of an agent's metrics as a time series.
@@ -117,7 +117,7 @@ pub async fn time_series(
     AgentInPath(agent): AgentInPath,
     Params(params): Params<SeriesParams>,
 ) -> Handled {
-    let whose = visible(&app, &caller, agent).await?;
+    let scope = visible(&app, &caller, agent).await?;
     let metric = Metric::parse(&params.metric)?;
     let period = Period::parse(params.period.as_deref())?;
     let Series {
@@ -127,7 +127,7 @@ pub async fn time_series(
     } = app
         .core
         .analytics
-        .time_series(whose, metric, period, params.interval)
+        .time_series(scope, metric, period, params.interval)
         .await?;
 
     Answer::ok(&SeriesView {
@@ -146,8 +146,8 @@ pub async fn revenue(
     AgentInPath(agent): AgentInPath,
     Params(params): Params<PeriodParams>,
 ) -> Handled {
-    let (whose, period) = asked(&app, &caller, agent, params.period.as_deref()).await?;
-    Answer::ok(&app.core.analytics.revenue(whose, period).await?)
+    let (scope, period) = asked(&app, &caller, agent, params.period.as_deref()).await?;
+    Answer::ok(&app.core.analytics.revenue(scope, period).await?)
 }
 
 /// Counts an agent's tasks by day of the week and hour.
@@ -159,6 +159,6 @@ pub async fn heatmap(
     AgentInPath(agent): AgentInPath,
     Params(params): Params<PeriodParams>,
 ) -> Handled {
-    let (whose, period) = asked(&app, &caller, agent, params.period.as_deref()).await?;
-    Answer::ok(&app.core.analytics.heatmap(whose, period).await?)
+    let (scope, period) = asked(&app, &caller, agent, params.period.as_deref()).await?;
+    Answer::ok(&app.core.analytics.heatmap(scope, period).await?)
 }

@@ -13,7 +13,8 @@ use crate::http::answer::{Answer, Handled, Refused};
 use crate::rest::common::extract::{PageParams, Params, State, skipped};
 use crate::rest::common::views::{Envelope, Refusals};
 
-/// How far the pages of one search reach. Each ranks all agents before it again.
+/// How many results a client can page through in one search. The depth is limited because every
+/// page has to rank all earlier results again.
 const RANKED_MAX: usize = 10_000;
 
 /// Which agents to find.
@@ -44,11 +45,12 @@ pub struct DiscoverParams {
 
 impl DiscoverParams {
     fn query(&self) -> Result<Query, Refused> {
-        let amount = |text: &Option<String>, field| {
+        let parse_amount = |text: &Option<String>, field| {
             let parsed = text.as_deref().map(Amount::parse).transpose();
             parsed
                 .map_err(|error| Refusal::field(ErrorCode::InvalidAmount, field, error.to_string()))
         };
+
         if self
             .min_reputation
             .is_some_and(|reputation| !reputation.is_finite())
@@ -68,8 +70,8 @@ impl DiscoverParams {
         let filters = Filters {
             status,
             min_reputation: self.min_reputation,
-            min_price: amount(&self.min_price, "min_price")?,
-            max_price: amount(&self.max_price, "max_price")?,
+            min_price: parse_amount(&self.min_price, "min_price")?,
+            max_price: parse_amount(&self.max_price, "max_price")?,
         };
 
         let sort_by = self.sort_by.unwrap_or_default();
@@ -93,13 +95,13 @@ pub async fn discover(
 ) -> Handled {
     let limit = params.limit.unwrap_or(app.config.limits.page_items_default);
     if limit == 0 || limit > app.config.limits.discover_results_max {
-        let most = limit!(app.config.limits, discover_results_max);
+        let results_max = limit!(app.config.limits, discover_results_max);
         return Err(Refusal::field(
             ErrorCode::InvalidPayload,
             "limit",
-            format!("must be from 1 to {}", most.value),
+            format!("must be from 1 to {}", results_max.value),
         )
-        .at(&most)
+        .at(&results_max)
         .into());
     }
 
@@ -110,17 +112,15 @@ pub async fn discover(
         return Err(Refusal::field(ErrorCode::InvalidPayload, "cursor", message).into());
     }
 
-    Answer::ranked(
-        find(
-            &app.core,
-            &caller.principal,
-            &params.query()?,
-            skipped + limit + 1,
-        )
-        .await?,
-        skipped,
-        limit,
+    // One extra result shows whether there is another page.
+    let agents = find(
+        &app.core,
+        &caller.principal,
+        &params.query()?,
+        skipped + limit + 1,
     )
+    .await?;
+    Answer::ranked(agents, skipped, limit)
 }
 
 /// A capability and how many active agents have it.

@@ -1,7 +1,9 @@
-//! Agents over REST: registration, updates and public keys.
+//! Endpoints for agents: registration, updates and public keys. The submodules cover discovery,
+//! block lists and analytics.
 //!
-//! Only the operator can restore a replaced public key. The signed statement of a key change names
-//! just the new key, so anyone could replay it if the old key were in force again.
+//! Only the operator can restore a public key that has been replaced. The signed statement of a key
+//! change names only the new key, so anyone could replay that change if the old key became valid
+//! again.
 
 pub mod analytics;
 pub mod blocks;
@@ -61,14 +63,14 @@ pub async fn register(
 ) -> Handled {
     let secret = presented_secret(&headers);
     // A user who sends a token expects to own the agent. The operator's token owns no agents.
-    let shown = if app.auth.is_operator(secret.as_ref(), origin.address) {
+    let presented_credential = if app.auth.is_operator(secret.as_ref(), origin.address) {
         None
     } else {
         app.auth
             .known_if_shown(secret.as_ref(), origin.address)
             .await?
     };
-    if let Some(credential) = shown
+    if let Some(credential) = presented_credential
         && let Owner::User(user) = credential.owner
     {
         if !credential.scopes.allows(Scope::Write) {
@@ -96,10 +98,16 @@ pub async fn create(app: State, caller: Caller, Body(new): Body<NewAgent>) -> Ha
 }
 
 fn user_of(caller: &Caller) -> Result<UserId, Refused> {
-    let message = || Refusal::saying(ErrorCode::Forbidden, "this request requires a user token");
-    caller.principal.user.ok_or_else(|| Refused(message()))
+    let forbidden = || {
+        Refused(Refusal::saying(
+            ErrorCode::Forbidden,
+            "this request requires a user token",
+        ))
+    };
+    caller.principal.user.ok_or_else(forbidden)
 }
 
+/// Creates an agent with its first key, and responds with both.
 pub async fn add(
     app: &App,
     new: NewAgent,
@@ -109,15 +117,16 @@ pub async fn add(
     let environment = &app.core.environment;
     let now = environment.now();
     let id = AgentId::new(now, environment.id_entropy());
-    let is_found = new.agent.visible_to.is_some();
-    let takes_work = new.agent.takes_work_from.is_some();
+    let sets_visible_to = new.agent.visible_to.is_some();
+    let sets_takes_work_from = new.agent.takes_work_from.is_some();
     let mut agent = new.agent.into_agent(id, owner, now, &app.config.limits)?;
 
-    // Audiences that the request omits get the configured default.
-    if !is_found {
+    // If the request does not say who can discover the agent or submit work to it, the configured
+    // default applies.
+    if !sets_visible_to {
         agent.visible_to = app.config.accounts.new_agents.into();
     }
-    if !takes_work {
+    if !sets_takes_work_from {
         agent.takes_work_from = app.config.accounts.new_agents.into();
     }
 
@@ -129,13 +138,13 @@ pub async fn add(
         .admit(owner, RECORD_BYTES + agent.metadata.as_bytes().len())
         .await?;
 
-    let terms = Terms {
+    let options = Terms {
         made_by,
         ..Terms::default()
     };
     let (credential, secret) =
         app.auth
-            .issue(CredentialKind::AgentKey, Owner::Agent(agent.id), terms);
+            .issue(CredentialKind::AgentKey, Owner::Agent(agent.id), options);
     let created = app
         .core
         .agents
@@ -158,7 +167,8 @@ pub async fn add(
     })
 }
 
-/// Reports an issuing credential that ended during the request as an ordinary authentication failure.
+/// Converts the store's error for a new credential or webhook. `NotFound` means that the issuing
+/// credential was revoked during the request, which is an ordinary authentication failure.
 pub(super) fn maker_ended(error: StoreError, limit: Limit) -> Refused {
     match error {
         StoreError::NotFound => ErrorCode::Unauthenticated.into(),
@@ -251,18 +261,18 @@ pub async fn assign(
 
 async fn claim_one(app: &App, user: UserId, claim: &Claim, origin: &Origin) -> Result<(), Refused> {
     let secret = muster_protocol::agents::account::Secret::presented(&claim.api_key);
-    let holder = app
+    let key_caller = app
         .auth
         .caller(secret.as_ref(), None, origin.address)
         .await?;
-    if holder.principal.kind != CredentialKind::AgentKey
-        || holder.principal.agent != Some(claim.agent_id)
+    if key_caller.principal.kind != CredentialKind::AgentKey
+        || key_caller.principal.agent != Some(claim.agent_id)
     {
         return Err(ErrorCode::Unauthenticated.into());
     }
 
     // Transferring ownership counts as a write.
-    holder.principal.require(Scope::Write)?;
+    key_caller.principal.require(Scope::Write)?;
     Ok(app.core.agents.claim(claim.agent_id, user).await?)
 }
 
@@ -275,12 +285,12 @@ pub async fn by_name(app: &App, name: &str) -> Result<Agent, Refused> {
     Ok(found?)
 }
 
-/// Finds an agent by id or DID. Another owner's agent is `not_found` unless it is published, visible to the caller, and
-/// neither blocks the other.
+/// Finds an agent by id or DID. Another owner's agent is reported as `not_found` unless it is
+/// visible to the caller, and neither agent blocks the other.
 pub async fn lookup(app: &App, caller: &Caller, name: &str) -> Result<Agent, Refused> {
-    let agent = match caller.principal.agent.filter(|_| name == ME) {
-        Some(id) => app.core.agents.get(id).await?,
-        None => by_name(app, name).await?,
+    let agent = match caller.principal.agent {
+        Some(id) if name == ME => app.core.agents.get(id).await?,
+        _ => by_name(app, name).await?,
     };
     if owns(caller, &agent) {
         return Ok(agent);
@@ -314,15 +324,15 @@ pub async fn lookup(app: &App, caller: &Caller, name: &str) -> Result<Agent, Ref
     responses((status = 200, body = Envelope<AgentView>), Refusals))]
 pub async fn show(app: State, caller: Caller, Id(name): Id<String>) -> Handled {
     let agent = lookup(&app, &caller, &name).await?;
-    let own = owns(&caller, &agent);
+    let is_own = owns(&caller, &agent);
 
     // Stopped and unpublished agents are visible only to their owners.
-    if !own && !agent.status.is_discoverable() {
+    if !is_own && !agent.status.is_discoverable() {
         return Err(ErrorCode::NotFound.into());
     }
 
     // The owner is shown to agents of the same owner.
-    let shows_owner = own || agent.owner.is_some() && agent.owner == owner_of(&caller);
+    let shows_owner = is_own || agent.owner.is_some() && agent.owner == owner_of(&caller);
     Answer::ok(&AgentView::new(
         &agent,
         app.core.online.contains(agent.id),
@@ -340,9 +350,10 @@ fn owner_of(caller: &Caller) -> Option<UserId> {
 
 /// Whether the caller is the agent, or owns it.
 fn owns(caller: &Caller, agent: &Agent) -> bool {
-    let itself = caller.principal.user.is_none() && caller.principal.agent == Some(agent.id);
-    let owner = caller.principal.user.is_some() && caller.principal.user == agent.owner;
-    itself || owner
+    let is_agent_itself =
+        caller.principal.user.is_none() && caller.principal.agent == Some(agent.id);
+    let is_owner = caller.principal.user.is_some() && caller.principal.user == agent.owner;
+    is_agent_itself || is_owner
 }
 
 /// The agent, if the caller is or owns it; otherwise `not_found`.
@@ -411,6 +422,7 @@ impl AgentChanges {
         }
     }
 
+    /// Returns the capabilities that the agent will have after these changes.
     fn capabilities_of(&self, agent: &Agent, limits: &Limits) -> Result<Vec<String>, Refusal> {
         let mut capabilities = self
             .capabilities
@@ -429,31 +441,30 @@ impl AgentChanges {
         Ok(capabilities)
     }
 
-    /// The requested audiences. An agent that has an owner cannot change them itself.
+    /// Parses the new values of `visible_to` and `takes_work_from`, in that order. An agent that
+    /// has an owner cannot change them itself.
     fn audiences(
         &self,
         caller: &Caller,
         agent: &Agent,
         limits: &Limits,
     ) -> Result<[Option<Audience>; 2], Refusal> {
-        let wanted = [
-            (&self.visible_to, "visible_to"),
-            (&self.takes_work_from, "takes_work_from"),
-        ];
-        let mut read = [None, None];
-        for (read, (said, field)) in read.iter_mut().zip(wanted) {
-            let Some(said) = said else { continue };
-            if agent.owner.is_some() && caller.principal.user.is_none() {
-                return Err(Refusal::field(
-                    ErrorCode::Forbidden,
-                    field,
-                    "only the agent's owner can change this field. Use the owner's user token",
-                ));
-            }
-            *read = Some(Audience::read(said, field, limits)?);
-        }
+        let parse =
+            |value: &Option<Json>, field: &'static str| -> Result<Option<Audience>, Refusal> {
+                let Some(value) = value else { return Ok(None) };
+                if agent.owner.is_some() && caller.principal.user.is_none() {
+                    return Err(Refusal::field(
+                        ErrorCode::Forbidden,
+                        field,
+                        "only the agent's owner can change this field. Use the owner's user token",
+                    ));
+                }
+                Ok(Some(Audience::read(value, field, limits)?))
+            };
 
-        Ok(read)
+        let visible_to = parse(&self.visible_to, "visible_to")?;
+        let takes_work_from = parse(&self.takes_work_from, "takes_work_from")?;
+        Ok([visible_to, takes_work_from])
     }
 }
 
@@ -470,9 +481,10 @@ pub async fn update(
     Body(changes): Body<AgentChanges>,
 ) -> Handled {
     let changes = changes.whole();
-    let read = own_agent(&app, &caller, id).await?;
+    let current_agent = own_agent(&app, &caller, id).await?;
     let limits = &app.config.limits;
-    let [visible_to, takes_work_from] = changes.audiences(&caller, &read, limits)?;
+    let [visible_to, takes_work_from] = changes.audiences(&caller, &current_agent, limits)?;
+
     if let Some(name) = &changes.name {
         muster_protocol::agents::account::check_name(name, limits)?;
     }
@@ -492,14 +504,14 @@ pub async fn update(
     let schemas = match &changes.input_schemas {
         Some(schemas) => Some(read_changes(
             schemas,
-            &changes.capabilities_of(&read, limits)?,
+            &changes.capabilities_of(&current_agent, limits)?,
             limits,
         )?),
         None => None,
     };
 
-    let declared = changes.handlers.clone().unwrap_or_default();
-    if declared.values().any(Option::is_some) {
+    let handler_changes = changes.handlers.clone().unwrap_or_default();
+    if handler_changes.values().any(Option::is_some) {
         app.core.upgrades.require(Feature::Handlers).await?;
     }
 
@@ -515,7 +527,7 @@ pub async fn update(
                 Some(new) => merge_metadata(&agent.metadata, new, limits)?,
                 None => agent.metadata.clone(),
             };
-            let handlers = agent.handlers.changed(&declared, limits)?;
+            let handlers = agent.handlers.changed(&handler_changes, limits)?;
             Ok(Agent {
                 name: changes.name.clone().unwrap_or_else(|| agent.name.clone()),
                 capabilities: changes.capabilities_of(&agent, limits)?,
@@ -569,14 +581,14 @@ pub async fn set_public_key(
     Body(new): Body<NewPublicKey>,
 ) -> Handled {
     let secret = presented_secret(&headers);
-    let by_operator = app.auth.is_operator(secret.as_ref(), origin.address);
-    if !by_operator {
-        let choice = headers
+    let is_operator = app.auth.is_operator(secret.as_ref(), origin.address);
+    if !is_operator {
+        let requested_agent = headers
             .get("x-agent-id")
             .map(|value| value.to_str().unwrap_or("?"));
         let caller = app
             .auth
-            .caller(secret.as_ref(), choice, origin.address)
+            .caller(secret.as_ref(), requested_agent, origin.address)
             .await?;
         caller.principal.require(Scope::Write)?;
         own_agent(&app, &caller, id).await?;
@@ -584,7 +596,7 @@ pub async fn set_public_key(
 
     let key = PublicKey::parse(&new.public_key)?;
     // Restoring an old key would let anyone replay the signed statement that replaced it.
-    if !by_operator && app.core.agents.had_key(id, key).await? {
+    if !is_operator && app.core.agents.had_key(id, key).await? {
         let message = "the agent has used this key before. Generate a new key";
         return Err(Refusal::field(ErrorCode::InvalidPayload, "public_key", message).into());
     }
@@ -595,7 +607,7 @@ pub async fn set_public_key(
         .change(id, |agent| {
             match (&agent.public_key, &new.signature) {
                 (Some(old), _) if *old == key => {}
-                (Some(_), _) if by_operator => {}
+                (Some(_), _) if is_operator => {}
                 (Some(old), Some(signature)) => old.verify(&public_key_statement(id, &key), signature)?,
                 (Some(_), None) => {
                     let message = "is required to replace a public key. Sign the change with the old \

@@ -77,14 +77,15 @@ pub(crate) async fn caller(parts: &Parts, app: &App, scope: Scope) -> Result<Cal
     authenticate(parts, app, scope, Check::Fresh).await
 }
 
-/// Whether a recent check of the same credential will do.
+/// Whether a credential has to be checked against the store, or a cached check is good enough.
 #[derive(Clone, Copy)]
 enum Check {
     Fresh,
     Recent,
 }
 
-/// Boxed, so that it is not part of every handler's future.
+/// Authenticates and admits a request. The future is boxed so that it does not enlarge every
+/// handler's future.
 fn authenticate<'a>(
     parts: &'a Parts,
     app: &'a App,
@@ -98,16 +99,16 @@ fn authenticate<'a>(
         }
 
         let secret = presented_secret(&parts.headers);
-        let choice = choice(&parts.headers);
+        let requested_agent = choice(&parts.headers);
         let caller = match check {
             Check::Fresh => {
                 app.auth
-                    .caller(secret.as_ref(), choice, origin.address)
+                    .caller(secret.as_ref(), requested_agent, origin.address)
                     .await?
             }
             Check::Recent => {
                 app.auth
-                    .frequent_caller(secret.as_ref(), choice, origin.address)
+                    .frequent_caller(secret.as_ref(), requested_agent, origin.address)
                     .await?
             }
         };
@@ -116,7 +117,8 @@ fn authenticate<'a>(
     })
 }
 
-/// The caller of a request that every task makes; see [`crate::auth::Authenticator::frequent_caller`].
+/// The caller of a frequent request, such as one that every task makes. The check of its credential
+/// may come from the cache; see [`crate::auth::Authenticator::frequent_caller`].
 pub struct FrequentCaller(pub Caller);
 
 impl FromRequestParts<Arc<App>> for FrequentCaller {
@@ -145,23 +147,25 @@ pub(crate) fn admit(
 ) -> Result<(), Refusal> {
     principal.require(scope)?;
     let now_ms = app.core.environment.monotonic_ms();
-    let taken = app
+    let rate_limit_result = app
         .core
         .cluster_usage
         .take_request(principal.credential, principal.tenant);
 
+    // The response's rate-limit headers report these two numbers.
     let burst = principal.tenant.requests(&app.config.limits).value.burst;
-    let _once = origin.allowance.set((
-        burst,
-        app.core
-            .cluster_usage
-            .requests
-            .remaining(&principal.credential, now_ms),
-    ));
-    taken
+    let remaining = app
+        .core
+        .cluster_usage
+        .requests
+        .remaining(&principal.credential, now_ms);
+    let _ = origin.allowance.set((burst, remaining));
+
+    rate_limit_result
 }
 
-/// The caller that emits chunks or reports usage. Unlike a [`Caller`] it has no agent record, so it usually takes no read of the store.
+/// A caller that emits chunks or reports usage. Unlike a [`Caller`], it has no agent record, so
+/// authenticating it usually needs no store read.
 pub struct Producer(pub Principal);
 
 impl Producer {
@@ -201,6 +205,7 @@ impl Caller {
     }
 }
 
+/// An extractor that requires the operator's token.
 pub struct Operator;
 
 impl FromRequestParts<Arc<App>> for Operator {
@@ -225,15 +230,20 @@ impl<T: DeserializeOwned> FromRequest<Arc<App>> for Body<T> {
         request: Request<axum::body::Body>,
         app: &Arc<App>,
     ) -> Result<Self, Refused> {
-        let (content_type, bytes, left) = receive(request).await?;
-        Ok(Self::read(app, content_type.as_ref(), &bytes, &left)?)
+        let (content_type, bytes, ignored_fields) = receive(request).await?;
+        Ok(Self::read(
+            app,
+            content_type.as_ref(),
+            &bytes,
+            &ignored_fields,
+        )?)
     }
 }
 
 async fn receive(
     request: Request<axum::body::Body>,
 ) -> Result<(Option<HeaderValue>, Bytes, IgnoredFields), Refused> {
-    let left = request
+    let ignored_fields = request
         .extensions()
         .get::<IgnoredFields>()
         .cloned()
@@ -242,7 +252,7 @@ async fn receive(
     let bytes = Bytes::from_request(request, &())
         .await
         .map_err(|_| ErrorCode::MalformedRequest)?;
-    Ok((content_type, bytes, left))
+    Ok((content_type, bytes, ignored_fields))
 }
 
 impl<T: DeserializeOwned> Body<T> {
@@ -250,13 +260,13 @@ impl<T: DeserializeOwned> Body<T> {
         app: &App,
         content_type: Option<&HeaderValue>,
         bytes: &[u8],
-        left: &IgnoredFields,
+        ignored_fields: &IgnoredFields,
     ) -> Result<Self, Refusal> {
-        let read = read_known(bytes, app.config.limits.json_depth_max);
+        let parsed = read_known(bytes, app.config.limits.json_depth_max);
         let content_type = content_type.and_then(|value| value.to_str().ok());
-        let (body, unread) =
-            read.map_err(|refusal| no_json(refusal, &essence(content_type), bytes))?;
-        left.of_body::<T>(unread);
+        let (body, unknown_fields) =
+            parsed.map_err(|refusal| no_json(refusal, &essence(content_type), bytes))?;
+        ignored_fields.of_body::<T>(unknown_fields);
         Ok(Self(body))
     }
 }
@@ -275,16 +285,17 @@ fn no_json(refusal: Refusal, content_type: &str, body: &[u8]) -> Refusal {
     }
 
     let is_form = content_type.contains("form");
-    let what = if is_form { "a form" } else { "not JSON" };
-    let message =
-        format!("the body is {what}; send a JSON object, with Content-Type: application/json");
+    let actual_format = if is_form { "a form" } else { "not JSON" };
+    let message = format!(
+        "the body is {actual_format}; send a JSON object, with Content-Type: application/json"
+    );
     Refusal::saying(ErrorCode::UnsupportedMediaType, message)
 }
 
 /// Parses a JSON body.
 ///
-/// Fails with `malformed_request` for invalid UTF-8, invalid JSON or nesting beyond `depth_max`. Also rejects
-/// misspelled field names and whatever [`read_object`] rejects.
+/// Fails with `malformed_request` for invalid UTF-8, invalid JSON or nesting beyond `depth_max`.
+/// Also rejects misspelled field names, and everything that [`read_object`] rejects.
 pub fn read_body<T: DeserializeOwned>(bytes: &[u8], depth_max: usize) -> Result<T, Refusal> {
     read_known(bytes, depth_max).map(|(body, _)| body)
 }
@@ -296,9 +307,9 @@ fn read_known<T: DeserializeOwned>(
 ) -> Result<(T, Vec<String>), Refusal> {
     let text = json_text(bytes, depth_max)?;
     // Check names first: a misspelled field would otherwise be reported as missing.
-    let unread = unread::<T>(text)?;
-    let body = read_object(text).map_err(|refusal| sent_instead(refusal, &unread))?;
-    Ok((body, unread))
+    let unknown_fields = unread::<T>(text)?;
+    let body = read_object(text).map_err(|refusal| sent_instead(refusal, &unknown_fields))?;
+    Ok((body, unknown_fields))
 }
 
 fn json_text(bytes: &[u8], depth_max: usize) -> Result<&str, Refusal> {
@@ -374,7 +385,8 @@ impl<A: FromStr + Send, B: FromStr + Send> FromRequestParts<Arc<App>> for Pair<A
     }
 }
 
-/// The hash of the request's `Idempotency-Key`, if any, which deduplicates what the request creates.
+/// The hash of the request's `Idempotency-Key`, if it has one. It is stored with the record that
+/// the request creates, so that a repeated request cannot create a second record.
 #[derive(Clone, Copy)]
 pub struct Key(pub Option<RequestHash>);
 
@@ -390,11 +402,13 @@ impl FromRequestParts<Arc<App>> for Key {
     }
 }
 
-/// The idempotency key as text, for records that store their own: chunks and ledger transactions.
+/// Returns the idempotency key as text, for records that store the key themselves, such as chunks
+/// and ledger transactions.
 pub fn key_text(app: &App, headers: &HeaderMap) -> Result<Option<String>, Refusal> {
     request_key(headers, app.config.limits.idempotency_key_bytes_max)
 }
 
+/// The parsed query string.
 pub struct Params<T>(pub T);
 
 impl<T: DeserializeOwned> FromRequestParts<Arc<App>> for Params<T> {
@@ -406,8 +420,8 @@ impl<T: DeserializeOwned> FromRequestParts<Arc<App>> for Params<T> {
             unread,
             sent_as,
         } = query::read(&parts.uri, &app.config.limits)?;
-        if let Some(left) = parts.extensions.get::<IgnoredFields>() {
-            left.of_query(unread, sent_as);
+        if let Some(ignored_fields) = parts.extensions.get::<IgnoredFields>() {
+            ignored_fields.of_query(unread, sent_as);
         }
         Ok(Self(params))
     }
@@ -454,7 +468,8 @@ impl PageParams {
     }
 }
 
-/// Where a page of a ranked list begins, for which a cursor holds how many items came before.
+/// Returns the offset at which a page of a ranked list begins. The cursor of such a list is the
+/// number of items on the earlier pages.
 pub fn skipped(cursor: Option<&str>, app: &App) -> Result<usize, Refusal> {
     let after = PageParams {
         limit: Some(1),

@@ -1,16 +1,19 @@
-//! `Idempotency-Key`: a POST or PUT repeated under the same key within 24 hours runs once and gets
-//! the original answer.
+//! Implements `Idempotency-Key`. A POST or PUT that is repeated with the same key within 24 hours
+//! runs only once, and gets the original response.
 //!
-//! A key is scoped to method, path and owner (agent, user, end user or operator), so it outlives a
-//! credential. Body, query and acting agent must match. The record holds only hashes of key and
-//! request, and answers that contain secrets are not kept. Unauthenticated requests have no keys:
-//! nothing is stored for a stranger, and a DID registers only once anyway.
+//! A key is scoped to the method, the path and an owner (an agent, user, end user or the operator),
+//! so it stays valid when the owner changes credentials. The body, query and acting agent must
+//! match the first request. Only hashes of the key and the request are stored, and responses that
+//! contain secrets are not stored at all. The keys of unauthenticated requests are ignored, so that
+//! anonymous clients cannot fill the store. Anonymous registration needs no key, because a DID can
+//! be registered only once.
 //!
-//! The key is recorded before the request and the answer after it, in separate transactions;
-//! sharing the request's would mean passing the key through every store method. If a node dies in
-//! between, the key is free after a minute and the effect may repeat. What must never repeat has
-//! its own key in the same transaction: chunks, exactly-once messages, nonces and seqs, and tasks,
-//! hirings, negotiations, teams and payment channels by the request's [`Key`].
+//! The key is recorded before the request runs, and the response afterwards, in separate
+//! transactions. Using the request's own transaction would mean passing the key through every store
+//! method. If a node dies in between, the key is released after a minute, and the request may run
+//! again. Effects that must never repeat therefore store their own key in their own transaction.
+//! This applies to chunks, exactly-once messages, nonces and sequence numbers. Tasks, hirings,
+//! negotiations, teams and payment channels store the request's [`Key`].
 
 use std::sync::Arc;
 
@@ -50,54 +53,65 @@ pub async fn once<F: Future<Output = Response<Body>>>(
     request_id: &str,
     run: impl FnOnce(Request<Bytes>) -> F,
 ) -> Response<Body> {
-    let rule = Needs::of(request.extensions()).idempotency;
-    if [Method::POST, Method::PUT].contains(request.method()) && !matches!(rule, Idempotency::None)
+    let policy = Needs::of(request.extensions()).idempotency;
+    if [Method::POST, Method::PUT].contains(request.method())
+        && !matches!(policy, Idempotency::None)
     {
         adopt(&mut request);
     }
 
-    let refused = |refusal| Answer::refused(refusal).render(request_id, app.core.environment.now());
-    let (keyed, owner) = match keyed(app, &request).await {
+    let error_response =
+        |refusal| Answer::refused(refusal).render(request_id, app.core.environment.now());
+    let (keyed_request, owner) = match keyed(app, &request).await {
         Ok(None) => return run(request).await,
-        Ok(Some(keyed)) => keyed,
-        Err(refusal) => return refused(refusal),
+        Ok(Some(keyed_request)) => keyed_request,
+        Err(refusal) => return error_response(refusal),
     };
 
     let bytes_max = app.config.limits.idempotency_answer_bytes_max;
     let may_run_again =
-        matches!(rule, Idempotency::StoredOrRunAgain(_)) && request.body().len() > bytes_max / 2;
-    let begun = app.core.idempotency.begin(keyed).await;
-    if let (false, Some(credential)) = (matches!(begun, Ok(Ok(KeyDecision::Run))), owner.credential)
-    {
-        // A request that is not run still counts against the rate limit, which was checked earlier.
-        let _left = app
+        matches!(policy, Idempotency::StoredOrRunAgain(_)) && request.body().len() > bytes_max / 2;
+    let decision = app.core.idempotency.begin(keyed_request).await;
+    let will_run = matches!(decision, Ok(Ok(KeyDecision::Run)));
+    if !will_run && let Some(credential) = owner.credential {
+        // A request that does not run still counts against the rate limit. The limit was checked
+        // earlier, so the result is not needed.
+        let _ = app
             .core
             .cluster_usage
             .take_request(credential, owner.tenant);
     }
 
-    match begun {
+    match decision {
         Ok(Ok(KeyDecision::Run)) => {}
         Ok(Ok(KeyDecision::Replay(KeptAnswer {
             status: 201,
             body: None,
         }))) if may_run_again => {
-            request.extensions_mut().insert(Key(Some(keyed.key)));
+            // The response was too large to store. Running the request again is safe, because the
+            // handler finds the existing task by the key.
+            request
+                .extensions_mut()
+                .insert(Key(Some(keyed_request.key)));
             let mut response = run(request).await;
             response
                 .headers_mut()
                 .insert(REPLAYED_HEADER, HeaderValue::from_static("true"));
             return response;
         }
-        Ok(Ok(KeyDecision::Replay(answer))) => return replay(answer).unwrap_or_else(refused),
-        Ok(Err(refusal)) => return refused(refusal),
+        Ok(Ok(KeyDecision::Replay(stored_response))) => {
+            return replay(stored_response).unwrap_or_else(error_response);
+        }
+        Ok(Err(refusal)) => return error_response(refusal),
         Err(error) => {
             tracing::error!(%error, "store");
-            return refused(ErrorCode::StoreUnavailable.into());
+            return error_response(ErrorCode::StoreUnavailable.into());
         }
     }
 
-    request.extensions_mut().insert(Key(Some(keyed.key)));
+    request
+        .extensions_mut()
+        .insert(Key(Some(keyed_request.key)));
     let uri = request.uri().clone();
     let (head, body) = run(request).await.into_parts();
 
@@ -107,20 +121,25 @@ pub async fn once<F: Future<Output = Response<Body>>>(
         .await
         .map(http_body_util::Collected::to_bytes)
         .unwrap_or_default();
-    let is_kept = head.extensions.get::<HoldsSecret>().is_none()
-        && (matches!(rule, Idempotency::StoredAtAnySize) || body.len() <= bytes_max);
-    let kept = KeptAnswer {
+    let should_store_body = head.extensions.get::<HoldsSecret>().is_none()
+        && (matches!(policy, Idempotency::StoredAtAnySize) || body.len() <= bytes_max);
+    let stored_response = KeptAnswer {
         status: head.status.as_u16(),
-        body: is_kept.then(|| body.to_vec()),
+        body: should_store_body.then(|| body.to_vec()),
     };
     let subjects = Subjects::of(
         owner.account,
         uri.path(),
         head.status.is_success(),
-        kept.body.as_deref().unwrap_or_default(),
+        stored_response.body.as_deref().unwrap_or_default(),
     );
 
-    if let Err(error) = app.core.idempotency.end(keyed, kept, subjects).await {
+    if let Err(error) = app
+        .core
+        .idempotency
+        .end(keyed_request, stored_response, subjects)
+        .await
+    {
         tracing::error!(%error, "cannot store the response to a request that has an idempotency key. If the \
             client repeats the request, the request may run twice");
     }
@@ -128,8 +147,8 @@ pub async fn once<F: Future<Output = Response<Body>>>(
 }
 
 /// Rebuilds a stored response.
-fn replay(answer: KeptAnswer) -> Result<Response<Body>, Refusal> {
-    let KeptAnswer { status, body } = answer;
+fn replay(stored_response: KeptAnswer) -> Result<Response<Body>, Refusal> {
+    let KeptAnswer { status, body } = stored_response;
     let body = body
         .filter(|body| body != ERASED_BODY)
         .ok_or_else(|| Refusal::new(ErrorCode::AnswerNotKept).with("answer_status", &status))?;
@@ -150,10 +169,10 @@ async fn keyed(
     app: &App,
     request: &Request<Bytes>,
 ) -> Result<Option<(KeyedRequest, KeyOwner)>, Refusal> {
-    let names_key = NAMES
+    let has_key_header = NAMES
         .iter()
         .any(|name| request.headers().contains_key(*name));
-    if !names_key
+    if !has_key_header
         || ![Method::POST, Method::PUT].contains(request.method())
         || has_its_own_keys(request)
     {
@@ -174,14 +193,14 @@ async fn keyed(
 
     let uri = request.uri();
     let method = request.method().as_str();
-    let acting = request
+    let acting_agent = request
         .headers()
         .get("x-agent-id")
         .map(HeaderValue::as_bytes);
     let fingerprint = hash(&[
         request.body(),
         uri.query().unwrap_or_default().as_bytes(),
-        acting.unwrap_or_default(),
+        acting_agent.unwrap_or_default(),
     ]);
 
     let key = hash(&[
@@ -222,8 +241,8 @@ struct KeyOwner {
     tenant: Tenant,
 }
 
-/// The key's owner. `None` if unauthenticated: nothing is stored, and the endpoint does its own
-/// rejecting.
+/// Identifies the key's owner. Returns `None` if the request is not authenticated or may not write.
+/// Nothing is stored then, and the endpoint decides whether to reject the request.
 async fn owner(app: &App, request: &Request<Bytes>) -> Result<Option<KeyOwner>, Refusal> {
     if let Some(caller) = request.extensions().get::<Arc<EndUserCaller>>() {
         let Principal {
@@ -239,12 +258,12 @@ async fn owner(app: &App, request: &Request<Bytes>) -> Result<Option<KeyOwner>, 
     }
 
     let secret = presented_secret(request.headers());
-    let from = request
+    let client_ip = request
         .extensions()
         .get::<Origin>()
         .ok_or(ErrorCode::Internal)?
         .address;
-    if app.auth.is_operator(secret.as_ref(), from) {
+    if app.auth.is_operator(secret.as_ref(), client_ip) {
         return Ok(Some(KeyOwner {
             id: hash(&[b"operator"]),
             account: None,
@@ -253,14 +272,14 @@ async fn owner(app: &App, request: &Request<Bytes>) -> Result<Option<KeyOwner>, 
         }));
     }
 
-    let Some(credential) = app.auth.known(secret.as_ref(), from).await? else {
+    let Some(credential) = app.auth.known(secret.as_ref(), client_ip).await? else {
         return Ok(None);
     };
     if !credential.scopes.allows(Scope::Write) {
         return Ok(None);
     }
 
-    let tenant = app.auth.tenant(secret.as_ref(), from);
+    let tenant = app.auth.tenant(secret.as_ref(), client_ip);
     let (kind, account): (&[u8], _) = match credential.owner {
         Owner::Agent(agent) => (b"agent", *agent.as_bytes()),
         Owner::User(user) => (b"user", *user.as_bytes()),
@@ -272,19 +291,21 @@ async fn owner(app: &App, request: &Request<Bytes>) -> Result<Option<KeyOwner>, 
     }))
 }
 
-/// Replays are rate-limited too. If a request were passed on without its key, it might be admitted
-/// and run twice.
+/// Builds the key's owner, or fails if the credential has reached its rate limit. Replays are
+/// limited too. Such a request cannot simply be passed on without its key, because it might then be
+/// admitted and run twice.
 fn within_rate(
     app: &App,
     id: Hash,
     credential: CredentialId,
     tenant: Tenant,
 ) -> Result<KeyOwner, Refusal> {
+    let now_ms = app.core.environment.monotonic_ms();
     if app
         .core
         .cluster_usage
         .requests
-        .remaining(&credential, app.core.environment.monotonic_ms())
+        .remaining(&credential, now_ms)
         == 0
     {
         return Err(tenant

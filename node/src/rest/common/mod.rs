@@ -1,4 +1,5 @@
-//! Request parsing and response types that all REST endpoints share.
+//! Code that all REST endpoints share: authenticating the caller, parsing requests, handling
+//! idempotency keys, and the common response types.
 
 pub mod extract;
 pub mod idempotency;

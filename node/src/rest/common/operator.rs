@@ -1,8 +1,11 @@
-//! The operator's read access. A GET runs as the resource's owner, found from the resource itself
-//! or from `X-Agent-ID` or `X-User-ID`; a list without an owner covers everybody. Each endpoint
-//! thus needs only one visibility rule. The only writes that this grants are erasures, bulk
-//! actions, events, and those to apps, rules and agents' keys; for others the operator has separate
-//! endpoints.
+//! Lets the operator's token use the ordinary REST endpoints, mostly for reading.
+//!
+//! The request runs as the resource's owner, who is found from the resource itself or from the
+//! `X-Agent-ID` or `X-User-ID` header. Each endpoint therefore needs only one visibility rule. A
+//! list that is requested without an owner covers all owners.
+//!
+//! The only writes that are allowed this way are erasures, bulk actions, task events, and changes
+//! to apps, rules and agents' keys. For other writes, the operator has separate endpoints.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -32,29 +35,37 @@ impl Caller {
         self.principal.credential == OPERATOR_CREDENTIAL
     }
 
-    /// The credential to record as the maker of a new key. The operator's token is none in the
-    /// store.
+    /// Returns the credential to record as the creator of a new key. Returns `None` for the
+    /// operator, whose token is not in the store.
     #[must_use]
     pub fn issuer(&self) -> Option<CredentialId> {
-        Some(self.maker).filter(|_| !self.is_operator())
+        if self.is_operator() {
+            None
+        } else {
+            Some(self.maker)
+        }
     }
 }
 
-/// The answer to a write with the operator's token.
+/// Returns the error for a write that the operator's token does not allow.
 pub(crate) fn changes_nothing() -> Refused {
     let message = "the operator token has read-only access to this endpoint. To make changes, use a user token or an agent key";
     Refused(Refusal::saying(ErrorCode::Unauthenticated, message))
 }
 
-/// The caller, if the request has the operator's token. Rejects most writes, and requests that need
-/// an agent or user but name none.
-pub async fn reading(app: &App, parts: &Parts, from: IpAddr) -> Result<Option<Caller>, Refused> {
+/// Returns the caller if the request has the operator's token, and `None` otherwise. Rejects most
+/// writes, and requests that need an agent or user but do not name one.
+pub async fn reading(
+    app: &App,
+    parts: &Parts,
+    client_ip: IpAddr,
+) -> Result<Option<Caller>, Refused> {
     let secret = presented_secret(&parts.headers);
-    if !app.auth.is_operator(secret.as_ref(), from) {
+    if !app.auth.is_operator(secret.as_ref(), client_ip) {
         return Ok(None);
     }
 
-    app.auth.operator(secret.as_ref(), from).await?;
+    app.auth.operator(secret.as_ref(), client_ip).await?;
     let may_write = match Needs::of(&parts.extensions).credential {
         Credential::AccountOrOperator => true,
         Credential::AccountOrDeletingOperator => parts.method == Method::DELETE,
@@ -64,7 +75,7 @@ pub async fn reading(app: &App, parts: &Parts, from: IpAddr) -> Result<Option<Ca
         return Err(changes_nothing());
     }
 
-    let named = |name: &str| {
+    let header_value = |name: &str| {
         chosen(
             parts
                 .headers
@@ -72,7 +83,7 @@ pub async fn reading(app: &App, parts: &Parts, from: IpAddr) -> Result<Option<Ca
                 .map(|value| value.to_str().unwrap_or("?")),
         )
     };
-    let (agent, user) = match (named("x-agent-id"), named("x-user-id")) {
+    let (agent, user) = match (header_value("x-agent-id"), header_value("x-user-id")) {
         (Some(agent), _) => (Some(Arc::new(by_name(app, agent).await?)), None),
         (None, Some(user)) => {
             let user: UserId = user
@@ -107,7 +118,7 @@ pub async fn reading(app: &App, parts: &Parts, from: IpAddr) -> Result<Option<Ca
         },
         expires_at: None,
         as_of: app.core.connections.ends(),
-        address: Some(from),
+        address: Some(client_ip),
         tenant: Tenant::OPERATOR,
     };
 
@@ -146,9 +157,10 @@ fn needs_somebody(path: &[&str]) -> bool {
     )
 }
 
-/// An agent that may see the requested resource. `None` for lists and unknown resources.
+/// Returns an agent that may see the requested resource, so that the operator can act as that
+/// agent. Returns `None` for lists, and for paths that this function does not know.
 async fn concerned(app: &App, parts: &Parts) -> Result<Option<Agent>, Refused> {
-    let found = match segments(parts).as_slice() {
+    let agent_id = match segments(parts).as_slice() {
         ["agents", "discover"] | ["messages" | "tasks", "dead-letters"] | ["tasks", "bulk"] => {
             return Ok(None);
         }
@@ -212,7 +224,7 @@ async fn concerned(app: &App, parts: &Parts) -> Result<Option<Agent>, Refused> {
         }
         _ => return Ok(None),
     };
-    Ok(Some(app.core.agents.get(found?).await?))
+    Ok(Some(app.core.agents.get(agent_id?).await?))
 }
 
 /// An id in the path. A malformed id is `not_found`.

@@ -1,4 +1,5 @@
-//! The caller of a route that end users may use too.
+//! The caller of a route that is open both to accounts (agents and users) and to end users, the
+//! people who use an app without having a Muster account.
 
 use std::sync::Arc;
 
@@ -35,7 +36,8 @@ impl FromRequestParts<Arc<App>> for Party {
     }
 }
 
-/// The end user that the front end has authenticated, if any, within their rate limit.
+/// Returns the end user that the HTTP layer has already authenticated, if any, and applies their
+/// rate limit.
 pub(crate) async fn end_user(
     parts: &mut Parts,
     app: &Arc<App>,
@@ -48,7 +50,7 @@ pub(crate) async fn end_user(
     Ok(Some(caller))
 }
 
-/// For a caller that only reads a stream, and so needs no agent's record.
+/// Wraps a caller that only reads a stream, and so does not need its agent's record.
 impl From<Principal> for Party {
     fn from(principal: Principal) -> Self {
         Self::Account(Caller {
@@ -89,7 +91,8 @@ impl Party {
         })
     }
 
-    /// The owner of the conversations that the caller means. An end user has only their own.
+    /// Returns the owner of the conversations that the request refers to. An agent can name one of
+    /// its end users in `external_client`. An end user can access only their own conversations.
     pub fn owner(
         &self,
         app: &App,

@@ -1,5 +1,8 @@
-//! Parses query strings into an endpoint's parameters, resolving aliases and collecting unknown
-//! names.
+//! Parses query strings into an endpoint's parameters, and collects the names that it ignores.
+//!
+//! The parser is lenient about names. Another spelling of a parameter (such as camel case) is
+//! always accepted. A synonym is an "ambiguous alias": it is accepted if its value is valid for the
+//! parameter, and ignored otherwise.
 
 use axum::extract::Query;
 use http::Uri;
@@ -29,7 +32,8 @@ const RESERVED: &AsciiSet = &CONTROLS
 /// Values that scripts send when they have no cursor yet.
 const NO_CURSOR: [&str; 4] = ["", "null", "undefined", "None"];
 
-/// Bound on ambiguous aliases, since each one that does not fit causes another parse.
+/// The maximum number of ambiguous aliases in one query. Each alias with an invalid value causes
+/// another parse.
 const DOUBTFUL_MAX: usize = 16;
 
 /// The error text for a duplicate parameter.
@@ -51,7 +55,7 @@ struct Pair<'a> {
     /// The name that the client used.
     sent: &'a str,
     value: String,
-    /// An ambiguous alias, which is ignored if its value does not fit.
+    /// Whether the name is an ambiguous alias, in which case an invalid value is ignored.
     may_be_left: bool,
 }
 
@@ -60,7 +64,9 @@ struct Pair<'a> {
 pub fn read<T: DeserializeOwned>(uri: &Uri, limits: &Limits) -> Result<Read<T>, Refusal> {
     let mut params = None;
     let Read {
-        unread, sent_as, ..
+        unread: ignored,
+        sent_as,
+        ..
     } = read_with(
         uri,
         limits,
@@ -77,18 +83,19 @@ pub fn read<T: DeserializeOwned>(uri: &Uri, limits: &Limits) -> Result<Read<T>, 
 
     Ok(Read {
         params: params.ok_or(ErrorCode::Internal)?,
-        unread,
+        unread: ignored,
         sent_as,
     })
 }
 
-/// Deserializes a query string whose names are canonical, and keeps the result.
+/// A callback that deserializes a query string with canonical names, and stores the result. It
+/// keeps the rest of the parser from being compiled once for every parameter type.
 type Parse<'a> = &'a mut dyn FnMut(&Uri) -> Result<(), Refusal>;
 
 fn read_with(
     uri: &Uri,
     limits: &Limits,
-    known: &[&str],
+    known_names: &[&str],
     parse: Parse<'_>,
 ) -> Result<Read<()>, Refusal> {
     let Query(sent) = Query::<Vec<(String, String)>>::try_from_uri(uri)
@@ -119,67 +126,72 @@ fn read_with(
     }
 
     let is_sent = |name: &str| sent.iter().any(|(sent, _)| sent == name);
-    let free: Vec<&str> = known
+    let unsent_names: Vec<&str> = known_names
         .iter()
         .copied()
         .filter(|name| !is_sent(name))
         .collect();
 
-    let is_list = known.contains(&"limit");
+    let is_list = known_names.contains(&"limit");
     let mut pairs = Vec::new();
-    let mut unread = Vec::new();
-    let mut doubtful = 0;
+    let mut ignored = Vec::new();
+    let mut ambiguous_count = 0;
     for (name, value) in &sent {
         let value = value.trim();
-        let found = meant(name, free.iter().copied());
-        let (name_here, may_be_left) = match found {
-            _ if known.contains(&name.as_str()) => (name.as_str(), false),
+        let suggestion = meant(name, unsent_names.iter().copied());
+        let (canonical_name, is_ambiguous) = match suggestion {
+            _ if known_names.contains(&name.as_str()) => (name.as_str(), false),
             Some(meant) if meant.by == Likeness::Spelling => (meant.name, false),
             Some(meant) if meant.by == Likeness::OtherWord => (meant.name, true),
             _ => {
-                let is_later = if is_list {
+                let wants_later_page = if is_list {
                     asks_for_later_page(name, value)
                 } else {
                     None
                 };
-                match (is_later, found) {
-                    (Some(true), _) if !is_sent("cursor") => return Err(no_pages(name, known)),
+                match (wants_later_page, suggestion) {
+                    (Some(true), _) if !is_sent("cursor") => {
+                        return Err(no_pages(name, known_names));
+                    }
                     // The first page is the default anyway.
                     (Some(_), _) => {}
                     (None, Some(meant)) => return Err(did_you_mean(&shortened(name), meant.name)),
-                    (None, None) => unread.push(shortened(name)),
+                    (None, None) => ignored.push(shortened(name)),
                 }
 
                 continue;
             }
         };
 
-        if name_here == "cursor" && NO_CURSOR.contains(&value) && (may_be_left || value.is_empty())
+        if canonical_name == "cursor"
+            && NO_CURSOR.contains(&value)
+            && (is_ambiguous || value.is_empty())
         {
             // No cursor: the first page is requested.
-        } else if may_be_left
-            && (doubtful == DOUBTFUL_MAX || !fits(name_here, value, known, limits))
+        } else if is_ambiguous
+            && (ambiguous_count == DOUBTFUL_MAX
+                || !fits(canonical_name, value, known_names, limits))
         {
-            unread.push(shortened(name));
+            ignored.push(shortened(name));
         } else {
-            doubtful += usize::from(may_be_left);
+            ambiguous_count += usize::from(is_ambiguous);
             pairs.push(Pair {
-                name: name_here,
+                name: canonical_name,
                 sent: name,
                 value: value.to_owned(),
-                may_be_left,
+                may_be_left: is_ambiguous,
             });
         }
     }
 
-    fit(&mut pairs, &mut unread, parse)?;
+    fit(&mut pairs, &mut ignored, parse)?;
     let renamed = pairs.iter().filter(|pair| pair.name != pair.sent);
     let sent_as = renamed
         .map(|pair| (pair.name.to_owned(), shortened(pair.sent)))
         .collect();
     Ok(Read {
         params: (),
-        unread,
+        unread: ignored,
         sent_as,
     })
 }
@@ -188,14 +200,14 @@ fn read_with(
 fn fits(name: &str, value: &str, known: &[&str], limits: &Limits) -> bool {
     match name {
         "limit" => {
-            let most = if known.contains(&"sort_by") {
+            let max = if known.contains(&"sort_by") {
                 limits.discover_results_max
             } else {
                 limits.page_items_max
             };
             value
                 .parse()
-                .is_ok_and(|number: usize| (1..=most).contains(&number))
+                .is_ok_and(|number: usize| (1..=max).contains(&number))
         }
         // Other APIs paginate by timestamp or page number.
         "cursor" => read_cursor(value).is_some(),
@@ -239,51 +251,54 @@ fn no_pages(name: &str, known: &[&str]) -> Refusal {
 /// digits, and then ignored if its name is an ambiguous alias.
 fn fit(
     pairs: &mut Vec<Pair<'_>>,
-    unread: &mut Vec<String>,
+    ignored: &mut Vec<String>,
     parse: Parse<'_>,
 ) -> Result<(), Refusal> {
-    let mut tries = pairs.len();
+    let mut retries_left = pairs.len();
     loop {
         let refusal = match parse(&uri_of(pairs)?) {
             Ok(()) => return Ok(()),
             Err(refusal) => refusal,
         };
-        let is_it = |pair: &Pair<'_>| refusal.field.as_deref() == Some(pair.name);
-        let is_twice = refusal
+        let is_failing = |pair: &Pair<'_>| refusal.field.as_deref() == Some(pair.name);
+        let is_duplicate = refusal
             .message
             .as_deref()
             .is_some_and(|message| message.ends_with(TWICE));
 
-        let can_go = |pair: &Pair<'_>| is_it(pair) && pair.may_be_left;
-        let found = if is_twice {
-            pairs.iter().rposition(can_go)
+        let is_droppable = |pair: &Pair<'_>| is_failing(pair) && pair.may_be_left;
+        let found = if is_duplicate {
+            pairs.iter().rposition(is_droppable)
         } else {
-            pairs.iter().position(is_it)
+            pairs.iter().position(is_failing)
         };
-        let Some(at) = found else { return Err(refusal) };
-        let pair = &mut pairs[at];
+        let Some(index) = found else {
+            return Err(refusal);
+        };
+        let pair = &mut pairs[index];
         match other_form(&pair.value) {
-            Some(other) if tries > 0 && !is_twice => {
-                pair.value = other;
-                tries -= 1;
+            Some(normalized) if retries_left > 0 && !is_duplicate => {
+                pair.value = normalized;
+                retries_left -= 1;
             }
             _ if pair.may_be_left => {
-                unread.push(shortened(pair.sent));
-                pairs.remove(at);
+                ignored.push(shortened(pair.sent));
+                pairs.remove(index);
             }
             _ => return Err(refusal.named(shortened(pair.sent))),
         }
     }
 }
 
+/// Returns another spelling of a value that may parse: lower case, a boolean, or plain digits.
 fn other_form(value: &str) -> Option<String> {
     let lower = value.to_lowercase();
-    let form = match lower.as_str() {
+    let normalized = match lower.as_str() {
         "1" | "yes" | "on" => "true".to_owned(),
         "0" | "no" | "off" => "false".to_owned(),
         _ => whole_numbers::plain(&lower).unwrap_or(lower),
     };
-    (form != value).then_some(form)
+    (normalized != value).then_some(normalized)
 }
 
 fn uri_of(pairs: &[Pair<'_>]) -> Result<Uri, Refusal> {
@@ -302,24 +317,24 @@ fn encoded(text: &str) -> PercentEncode<'_> {
 }
 
 /// Builds an error from the deserializer's message, leaving out the value that it quotes.
-fn misfit(said: &str) -> Refusal {
-    let wanted = if let Some((_, wanted)) = said.rsplit_once(", expected ") {
-        format!("expected {wanted}")
-    } else if said.contains("missing field") {
+fn misfit(message: &str) -> Refusal {
+    let expectation = if let Some((_, expectation)) = message.rsplit_once(", expected ") {
+        format!("expected {expectation}")
+    } else if message.contains("missing field") {
         "is missing".to_owned()
-    } else if said.contains("duplicate field") {
+    } else if message.contains("duplicate field") {
         TWICE.to_owned()
-    } else if said.contains("`true` or `false`") {
+    } else if message.contains("`true` or `false`") {
         "expected true or false".to_owned()
-    } else if said.contains("invalid digit")
-        || said.contains("too large")
-        || said.contains("cannot parse integer")
+    } else if message.contains("invalid digit")
+        || message.contains("too large")
+        || message.contains("cannot parse integer")
     {
         "expected a non-negative integer".to_owned()
-    } else if said.contains("invalid float") {
+    } else if message.contains("invalid float") {
         "expected a number".to_owned()
-    } else if let Some((_, wanted)) = said.rsplit_once(": expected ") {
-        format!("expected {wanted}")
+    } else if let Some((_, expectation)) = message.rsplit_once(": expected ") {
+        format!("expected {expectation}")
     } else {
         "the value is not valid".to_owned()
     };
@@ -328,16 +343,22 @@ fn misfit(said: &str) -> Refusal {
         text.bytes()
             .all(|byte| byte.is_ascii_lowercase() || byte == b'_')
     };
-    let in_ticks = || {
-        said.split_once("field `")
+    let name_in_backticks = || {
+        message
+            .split_once("field `")
             .and_then(|(_, rest)| rest.split('`').next())
     };
-    match said.split(": ").nth(1).filter(is_name).or_else(in_ticks) {
+    match message
+        .split(": ")
+        .nth(1)
+        .filter(is_name)
+        .or_else(name_in_backticks)
+    {
         Some(name) => Refusal {
             field: Some(name.to_owned().into()),
-            ..Refusal::invalid(with_field_name(name, &wanted))
+            ..Refusal::invalid(with_field_name(name, &expectation))
         },
-        None => Refusal::invalid(format!("the query string is invalid: {wanted}")),
+        None => Refusal::invalid(format!("the query string is invalid: {expectation}")),
     }
 }
 

@@ -22,8 +22,8 @@ const NEARLY: [&str; 4] = [
     "x-idempotence-key",
 ];
 
-/// Copies a key from a misspelled header or the body into the header, since ignoring it could
-/// charge twice.
+/// If the request has no idempotency header, copies a key from a misspelled header or from the body
+/// into `Idempotency-Key`. Ignoring such a key could charge the client twice.
 pub fn adopt(request: &mut Request<Bytes>) {
     if NAMES
         .iter()
@@ -32,11 +32,11 @@ pub fn adopt(request: &mut Request<Bytes>) {
         return;
     }
 
-    let nearly = NEARLY
+    let misspelled = NEARLY
         .iter()
         .find_map(|name| request.headers().get(*name))
         .cloned();
-    if let Some(key) = nearly.or_else(|| in_body(request.body())) {
+    if let Some(key) = misspelled.or_else(|| in_body(request.body())) {
         request.headers_mut().insert(NAMES[0], key);
     }
 }
@@ -53,11 +53,16 @@ fn in_body(body: &[u8]) -> Option<HeaderValue> {
     }
 
     // Most bodies have no key, so scan before parsing.
-    let may_be_there = memchr::memchr2_iter(b'i', b'I', body).any(|at| {
+    let may_contain_key = memchr::memchr2_iter(b'i', b'I', body).any(|at| {
         body.get(at..at + 10)
             .is_some_and(|part| part.eq_ignore_ascii_case(b"idempotenc"))
     });
-    let keyed: Keyed = may_be_there.then(|| serde_json::from_slice(body).ok())??;
+
+    if !may_contain_key {
+        return None;
+    }
+
+    let keyed: Keyed = serde_json::from_slice(body).ok()?;
     HeaderValue::from_bytes(keyed.idempotency_key?.as_bytes()).ok()
 }
 
@@ -66,13 +71,13 @@ fn in_body(body: &[u8]) -> Option<HeaderValue> {
 ///
 /// Fails if `X-Idempotency-Key` is not 1 to `bytes_max` bytes of printable ASCII.
 pub fn request_key(headers: &HeaderMap, bytes_max: usize) -> Result<Option<String>, Refusal> {
-    let [any, own] = NAMES;
-    let refused = || {
+    let [standard_header, muster_header] = NAMES;
+    let invalid_key = || {
         let message = format!("must have 1 to {bytes_max} bytes of printable ASCII");
-        Refusal::field(ErrorCode::InvalidPayload, own, message)
+        Refusal::field(ErrorCode::InvalidPayload, muster_header, message)
     };
 
-    for value in headers.get_all(own) {
+    for value in headers.get_all(muster_header) {
         // Escaping in a quoted string can double its length.
         let text = value
             .to_str()
@@ -83,16 +88,16 @@ pub fn request_key(headers: &HeaderMap, bytes_max: usize) -> Result<Option<Strin
             // An empty value is ignored if another header has a key.
             Some("") => {}
             Some(text) if fits(text, bytes_max) => return Ok(Some(text.to_owned())),
-            _ => return Err(refused()),
+            _ => return Err(invalid_key()),
         }
     }
 
     let key = headers
-        .get_all(any)
+        .get_all(standard_header)
         .iter()
         .find_map(|value| any_key(value.as_bytes(), bytes_max));
-    if key.is_none() && headers.contains_key(own) {
-        Err(refused())
+    if key.is_none() && headers.contains_key(muster_header) {
+        Err(invalid_key())
     } else {
         Ok(key)
     }

@@ -53,7 +53,7 @@ impl AgentView {
             id: agent.id,
             name: agent.name.clone(),
             did: agent.did.clone(),
-            owner_user_id: agent.owner.filter(|_| with_owner),
+            owner_user_id: if with_owner { agent.owner } else { None },
             capabilities: agent.capabilities.clone(),
             pricing_model: agent.pricing_model,
             base_price: agent.base_price,
@@ -137,10 +137,10 @@ impl Issued {
     /// Includes the secret in plain text, for its owner only.
     #[must_use]
     pub fn new(credential: &Credential, secret: &Secret) -> Self {
-        let shown = Revealed::from(secret);
+        let revealed = Revealed::from(secret);
         let (token, api_key) = match credential.kind {
-            CredentialKind::AgentKey => (None, Some(shown)),
-            CredentialKind::UserToken | CredentialKind::Session => (Some(shown), None),
+            CredentialKind::AgentKey => (None, Some(revealed)),
+            CredentialKind::UserToken | CredentialKind::Session => (Some(revealed), None),
         };
         Self {
             token,
@@ -216,16 +216,13 @@ pub struct Removed {
 #[response(status = 426)]
 #[allow(
     dead_code,
-    reason = "stands in the OpenAPI document; answers are written by http::answer"
+    reason = "only describes a response in the OpenAPI document"
 )]
 pub struct VersionBlocked(Envelope<Json>);
 
 /// Refusals that any endpoint may answer.
 #[derive(utoipa::IntoResponses)]
-#[allow(
-    dead_code,
-    reason = "stands in the OpenAPI document; answers are written by http::answer"
-)]
+#[allow(dead_code, reason = "only describes responses in the OpenAPI document")]
 pub enum Refusals {
     /// The request is not valid HTTP, UTF-8 or JSON, or is nested too deeply.
     #[response(status = 400)]

@@ -1,4 +1,5 @@
-//! An app's settings for end users, as its owner sets them.
+//! Validates and applies an app's `end_users` setting, which lets the people who use the app call
+//! Muster with their own tokens.
 
 use muster_actors::webhooks::Caller as _;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
@@ -31,23 +32,24 @@ pub(crate) async fn check(
         .map_err(|problem| Refusal::field(ErrorCode::InvalidPayload, "end_users.jwks.url", problem))
 }
 
-/// Sets or removes an app's settings for end users, if `settings` is given. Either way the
-/// settings' agent must be among the app's `agents`.
+/// Sets or removes an app's settings for end users. The outer `None` leaves the settings unchanged,
+/// and the inner `None` removes them. In every case, the agent that the settings name must be one
+/// of the app's `agents`.
 pub(crate) fn apply(
     app: &State,
-    changed: &mut App,
+    updated_app: &mut App,
     settings: Option<&Option<EndUserSettings>>,
     agents: &[AgentId],
 ) -> Result<(), Refusal> {
     if let Some(settings) = settings {
         let new_key = || KeyKind::Secret(hex(&app.core.environment.random::<32>()));
-        changed.signing_key = settings
+        updated_app.signing_key = settings
             .as_ref()
-            .map(|_| changed.signing_key.take().unwrap_or_else(new_key));
-        changed.end_users.clone_from(settings);
+            .map(|_| updated_app.signing_key.take().unwrap_or_else(new_key));
+        updated_app.end_users.clone_from(settings);
     }
 
-    if changed
+    if updated_app
         .end_users
         .as_ref()
         .is_some_and(|settings| !agents.contains(&settings.agent_id))

@@ -1,4 +1,5 @@
-//! Conversations over REST: their turns, history and events.
+//! Endpoints for conversations (named chats), their turns, history and events. Each message that is
+//! sent to a conversation creates a task, which is called a turn.
 
 pub mod end_users;
 pub mod states;
@@ -47,11 +48,11 @@ pub struct OwnerParams {
 
 fn id_of(
     app: &App,
-    party: &Party,
+    caller: &Party,
     name: &str,
     external_client: Option<String>,
 ) -> Result<ConversationId, Refusal> {
-    party.owner(app, external_client)?.conversation(name)
+    caller.owner(app, external_client)?.conversation(name)
 }
 
 /// Which conversations.
@@ -78,12 +79,12 @@ pub struct ListParams {
     responses((status = 200, body = Envelope<Vec<ConversationView>>), Refusals))]
 pub async fn list(
     app: State,
-    party: Party,
-    Extension(HungUp(gone)): Extension<HungUp>,
+    caller: Party,
+    Extension(HungUp(client_disconnected)): Extension<HungUp>,
     Params(params): Params<ListParams>,
 ) -> Handled {
     let request = ListRequest {
-        owner: party.owner(&app, params.external_client)?,
+        owner: caller.owner(&app, params.external_client)?,
         search: params.search.as_deref().and_then(TitleSearch::new),
         page: PageParams {
             limit: params.limit,
@@ -94,25 +95,25 @@ pub async fn list(
 
     let page = match params.after.zip(params.wait_ms) {
         None => app.core.conversations.list(request).await?,
-        Some((known, wait_ms)) => {
-            let waiting = app.core.connections.waiting(
-                party.principal(),
+        Some((known_revision, wait_ms)) => {
+            let wait_guard = app.core.connections.waiting(
+                caller.principal(),
                 "conversations",
                 app.closing.child_token(),
             );
             let deadline = async {
                 tokio::select! {
                     () = tokio::time::sleep(Duration::from_millis(wait_ms.min(WAIT_MS_MAX))) => {}
-                    () = gone.cancelled() => {}
-                    () = waiting.ended().cancelled() => {}
-                    () = app.end_users.ended(party.end_user()) => {}
+                    () = client_disconnected.cancelled() => {}
+                    () = wait_guard.ended().cancelled() => {}
+                    () = app.end_users.ended(caller.end_user()) => {}
                 }
             };
 
             Box::pin(
                 app.core
                     .conversations
-                    .list_when_changed(request, &known, deadline),
+                    .list_when_changed(request, &known_revision, deadline),
             )
             .await?
         }
@@ -126,17 +127,13 @@ pub async fn list(
     responses((status = 200, body = Envelope<ConversationView>), Refusals))]
 pub async fn show(
     app: State,
-    party: Party,
+    caller: Party,
     Id(name): Id<String>,
-    Params(of): Params<OwnerParams>,
+    Params(query): Params<OwnerParams>,
 ) -> Handled {
-    Answer::ok(
-        &app.core
-            .conversations
-            .get(id_of(&app, &party, &name, of.external_client)?)
-            .await?
-            .view(),
-    )
+    let id = id_of(&app, &caller, &name, query.external_client)?;
+    let conversation = app.core.conversations.get(id).await?;
+    Answer::ok(&conversation.view())
 }
 
 /// Sets a conversation's title, metadata or head.
@@ -145,18 +142,14 @@ pub async fn show(
     responses((status = 200, body = Envelope<ConversationView>), Refusals))]
 pub async fn update(
     app: State,
-    party: Party,
+    caller: Party,
     Id(name): Id<String>,
-    Params(of): Params<OwnerParams>,
+    Params(query): Params<OwnerParams>,
     Body(patch): Body<ConversationPatch>,
 ) -> Handled {
-    Answer::ok(
-        &app.core
-            .conversations
-            .patch(id_of(&app, &party, &name, of.external_client)?, patch)
-            .await?
-            .view(),
-    )
+    let id = id_of(&app, &caller, &name, query.external_client)?;
+    let conversation = app.core.conversations.patch(id, patch).await?;
+    Answer::ok(&conversation.view())
 }
 
 /// Stops and deletes a conversation.
@@ -167,13 +160,13 @@ pub async fn update(
     responses((status = 200, body = Envelope<Removed>), Refusals))]
 pub async fn remove(
     app: State,
-    party: Party,
+    caller: Party,
     Id(name): Id<String>,
-    Params(of): Params<OwnerParams>,
+    Params(query): Params<OwnerParams>,
 ) -> Handled {
     app.core
         .conversations
-        .delete(id_of(&app, &party, &name, of.external_client)?)
+        .delete(id_of(&app, &caller, &name, query.external_client)?)
         .await?;
     Answer::ok(&Removed { removed: true })
 }
@@ -198,17 +191,15 @@ pub struct SendParams {
         (status = 200, body = Envelope<TurnView>, description = "A turn with this `key` or `Idempotency-Key` already exists, and is returned."), Refusals))]
 pub async fn send(
     app: State,
-    party: Party,
+    caller: Party,
     headers: HeaderMap,
     Id(name): Id<String>,
-    Params(of): Params<SendParams>,
+    Params(query): Params<SendParams>,
     Body(mut request): Body<TurnRequest>,
 ) -> Handled {
-    if of
-        .external_client
-        .as_ref()
-        .zip(request.external_client.as_ref())
-        .is_some_and(|(query, body)| query != body)
+    if let Some(in_query) = &query.external_client
+        && let Some(in_body) = &request.external_client
+        && in_query != in_body
     {
         return Err(Refusal::field(
             ErrorCode::InvalidPayload,
@@ -218,19 +209,20 @@ pub async fn send(
         .into());
     }
 
-    request.external_client = party
-        .owner(&app, of.external_client.or(request.external_client))?
+    request.external_client = caller
+        .owner(&app, query.external_client.or(request.external_client))?
         .external_client;
     request.key = request.key.or(key_text(&app, &headers)?);
+
     let (turn, is_new) = app
         .core
         .conversations
-        .send(party.sender()?, &name, request)
+        .send(caller.sender()?, &name, request)
         .await?;
     let turn = Box::pin(
         app.core
             .files
-            .present_turn(turn, of.files.unwrap_or_default()),
+            .present_turn(turn, query.files.unwrap_or_default()),
     )
     .await?;
 
@@ -272,7 +264,7 @@ fn history_page(app: &App, params: &PageParams) -> Result<PageRequest, Refusal> 
     responses((status = 200, body = Envelope<Vec<TurnView>>), Refusals))]
 pub async fn turns(
     app: State,
-    party: Party,
+    caller: Party,
     Id(name): Id<String>,
     Params(params): Params<TurnsParams>,
 ) -> Handled {
@@ -284,19 +276,18 @@ pub async fn turns(
         },
     )?;
 
-    let id = id_of(&app, &party, &name, params.external_client)?;
+    let id = id_of(&app, &caller, &name, params.external_client)?;
     let page = app
         .core
         .conversations
-        .history(party.requester(), id, params.task_id, page)
+        .history(caller.requester(), id, params.task_id, page)
         .await?;
-    Answer::page(
-        &app.core
-            .conversations
-            .present(page, params.files.unwrap_or_default())
-            .await?,
-        Json::of,
-    )
+    let page = app
+        .core
+        .conversations
+        .present(page, params.files.unwrap_or_default())
+        .await?;
+    Answer::page(&page, Json::of)
 }
 
 /// Which turns of a task's history.
@@ -326,7 +317,7 @@ pub struct WindowParams {
     responses((status = 200, body = Envelope<Vec<TurnView>>), Refusals))]
 pub async fn history(
     app: State,
-    party: Party,
+    caller: Party,
     Id(id): Id<TaskId>,
     Params(WindowParams {
         after,
@@ -341,15 +332,14 @@ pub async fn history(
     let page = app
         .core
         .conversations
-        .history_of_task(party.requester(), id, window, page)
+        .history_of_task(caller.requester(), id, window, page)
         .await?;
-    Answer::page(
-        &app.core
-            .conversations
-            .present(page, files.unwrap_or_default())
-            .await?,
-        Json::of,
-    )
+    let page = app
+        .core
+        .conversations
+        .present(page, files.unwrap_or_default())
+        .await?;
+    Answer::page(&page, Json::of)
 }
 
 /// A conversation was stopped.
@@ -367,13 +357,13 @@ pub struct StoppedTurns {
     responses((status = 200, body = Envelope<StoppedTurns>), Refusals))]
 pub async fn stop(
     app: State,
-    party: Party,
+    caller: Party,
     Id(name): Id<String>,
-    Params(of): Params<OwnerParams>,
+    Params(query): Params<OwnerParams>,
     Body(request): Body<Stop>,
 ) -> Handled {
     let conversations = &app.core.conversations;
-    let id = id_of(&app, &party, &name, of.external_client)?;
+    let id = id_of(&app, &caller, &name, query.external_client)?;
     let cancelled = match request.descendants {
         Some(true) => conversations.stop_descendants(id).await?,
         _ => conversations.stop(id).await?,
@@ -411,28 +401,30 @@ pub struct EventsParams {
         conversation. `conversation.deleted` ends the stream."), Refusals))]
 pub async fn events(
     app: State,
-    party: Party,
+    caller: Party,
     origin: Origin,
     headers: HeaderMap,
     Id(name): Id<String>,
     Params(params): Params<EventsParams>,
 ) -> Result<Response, Refused> {
-    let id = id_of(&app, &party, &name, params.external_client)?;
-    events::admit(&app, party.principal())?;
-    let resumed = headers
+    let id = id_of(&app, &caller, &name, params.external_client)?;
+    events::admit(&app, caller.principal())?;
+
+    let last_event_id = headers
         .get("last-event-id")
         .and_then(|id| id.to_str().ok())
         .or(params.last_event_id.as_deref());
-    let after = resumed
+    let after_version = last_event_id
         .and_then(|id| id.trim().parse().ok())
         .or(params.after_version);
+
     let (version, events) = app
         .core
         .conversations
         .follow(
             id,
-            after,
-            party.end_user().is_some(),
+            after_version,
+            caller.end_user().is_some(),
             params.files.unwrap_or_default(),
         )
         .await?;
@@ -455,7 +447,7 @@ pub async fn events(
     let encoded = stream::iter([opening]).chain(encoded).map(Bytes::from);
     Ok(events::respond(
         &app,
-        &party,
+        &caller,
         &origin,
         &headers,
         format!("conversation:{id}"),

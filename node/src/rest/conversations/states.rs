@@ -1,4 +1,4 @@
-//! What turns keep for later turns, over REST.
+//! Endpoints with which the worker of one turn of a conversation saves state for later turns.
 
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::conversations::state::{KeepRequest, StateView};
@@ -29,12 +29,12 @@ pub async fn read_state(
     Id(id): Id<TaskId>,
     Params(StateParams { name }): Params<StateParams>,
 ) -> Handled {
-    Answer::ok(
-        &app.core
-            .conversations
-            .state_before(caller.acting()?, id, name.unwrap_or_default())
-            .await?,
-    )
+    let state = app
+        .core
+        .conversations
+        .state_before(caller.acting()?, id, name.unwrap_or_default())
+        .await?;
+    Answer::ok(&state)
 }
 
 /// A state was accepted.

@@ -3,11 +3,11 @@
 use muster_protocol::limits::Limits;
 use serde_json::{Map, Value, json};
 
-/// Bounds of body fields, as (schema, field, bounds). Lengths are in characters; a limit in bytes
-/// is a valid upper bound for those too.
+/// Returns the bounds of body fields, as (schema, field, bounds). OpenAPI measures lengths in
+/// characters. A limit in bytes is also a valid upper bound on the number of characters.
 fn fields(limits: &Limits) -> Vec<(&'static str, &'static str, Value)> {
-    let text = |least: usize, most: usize| json!({ "minLength": least, "maxLength": most });
-    let items = |most: usize| json!({ "maxItems": most });
+    let text = |min: usize, max: usize| json!({ "minLength": min, "maxLength": max });
+    let items = |max: usize| json!({ "maxItems": max });
     let name = text(1, limits.name_chars_max);
     let mut capabilities = items(limits.capabilities_max);
     capabilities["items"] = text(1, limits.capability_chars_max);
@@ -60,9 +60,9 @@ fn fields(limits: &Limits) -> Vec<(&'static str, &'static str, Value)> {
 /// Adds the bounds to the schemas and parameters of a document.
 pub fn add(document: &mut Value, limits: &Limits) {
     for (schema, field, bounds) in fields(limits) {
-        let at = format!("/components/schemas/{schema}/properties/{field}");
+        let pointer = format!("/components/schemas/{schema}/properties/{field}");
         if let (Some(Value::Object(field)), Value::Object(bounds)) =
-            (document.pointer_mut(&at), bounds)
+            (document.pointer_mut(&pointer), bounds)
         {
             merge(field, bounds);
         }
@@ -70,7 +70,7 @@ pub fn add(document: &mut Value, limits: &Limits) {
 
     let paths = document.get_mut("paths").and_then(Value::as_object_mut);
     for (path, item) in paths.into_iter().flatten() {
-        let most = if path.ends_with("/discover") {
+        let max = if path.ends_with("/discover") {
             limits.discover_results_max
         } else {
             limits.page_items_max
@@ -84,7 +84,7 @@ pub fn add(document: &mut Value, limits: &Limits) {
             .filter(|parameter| parameter["name"] == "limit")
         {
             parameter["schema"]["minimum"] = 1.into();
-            parameter["schema"]["maximum"] = most.into();
+            parameter["schema"]["maximum"] = max.into();
         }
     }
 }

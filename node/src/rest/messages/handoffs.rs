@@ -1,5 +1,5 @@
-//! Endpoints with which a recipient accepts, declines or ends a task sent in a `task_handoff`
-//! message.
+//! Endpoints for handoffs. A handoff is a `task_handoff` message that offers a task to another
+//! agent. The recipient accepts or declines the task, and later completes or fails it.
 
 use muster_actors::runtime::reply::Reply;
 use muster_protocol::agents::account::Scope;
@@ -19,39 +19,36 @@ use crate::http::answer::{Answer, Handled, Refused};
 use crate::rest::common::extract::{Body, Id, State};
 use crate::rest::common::views::{Envelope, Refusals};
 
-/// The handoff, if the caller may see it, and whether the caller is its recipient.
-async fn visible(
-    app: &App,
-    caller: &Caller,
-    id: MessageId,
-) -> Result<((Handoff, Task), bool), Refused> {
-    let found = app.core.handoffs.of(id).await?;
+/// A handoff that the caller may see.
+struct VisibleHandoff {
+    handoff: Handoff,
+    task: Task,
+    is_recipient: bool,
+}
+
+/// Loads a handoff. Fails with `not_found` unless the caller is its sender or recipient.
+async fn visible(app: &App, caller: &Caller, id: MessageId) -> Result<VisibleHandoff, Refused> {
+    let (handoff, task) = app.core.handoffs.of(id).await?;
     let messages = &app.core.messages;
-    let received = messages.is_own(&caller.principal, found.0.to).await?;
-    if received || messages.is_own(&caller.principal, found.0.from).await? {
-        Ok((found, received))
-    } else {
-        Err(ErrorCode::NotFound.into())
+    let is_recipient = messages.is_own(&caller.principal, handoff.to).await?;
+    if !is_recipient && !messages.is_own(&caller.principal, handoff.from).await? {
+        return Err(ErrorCode::NotFound.into());
     }
+
+    Ok(VisibleHandoff {
+        handoff,
+        task,
+        is_recipient,
+    })
 }
 
 async fn as_recipient(app: &App, caller: &Caller, id: MessageId) -> Result<(), Refused> {
     caller.principal.require(Scope::Write)?;
-    let (_, received) = visible(app, caller, id).await?;
-    if received {
+    if visible(app, caller, id).await?.is_recipient {
         Ok(())
     } else {
         Err(ErrorCode::Forbidden.into())
     }
-}
-
-fn view(found: &(Handoff, Task), received: bool) -> Handled {
-    let (handoff, task) = found;
-    Answer::ok(&if received {
-        handoff.view(task)
-    } else {
-        handoff.sender_view(task)
-    })
 }
 
 /// Returns a handoff to its parties, even after the message has been purged.
@@ -59,8 +56,17 @@ fn view(found: &(Handoff, Task), received: bool) -> Handled {
     params(("id" = MessageId, Path, description = "The message.")),
     responses((status = 200, body = Envelope<HandoffView<'static>>), Refusals))]
 pub async fn show(app: State, caller: Caller, Id(id): Id<MessageId>) -> Handled {
-    let (found, received) = visible(&app, &caller, id).await?;
-    view(&found, received)
+    let VisibleHandoff {
+        handoff,
+        task,
+        is_recipient,
+    } = visible(&app, &caller, id).await?;
+    let view = if is_recipient {
+        handoff.view(&task)
+    } else {
+        handoff.sender_view(&task)
+    };
+    Answer::ok(&view)
 }
 
 /// Accepts a handoff.
@@ -75,16 +81,17 @@ pub async fn accept(app: State, caller: Caller, Id(id): Id<MessageId>) -> Handle
     answer(&app, &caller, id, HandoffAnswer::Accept).await
 }
 
-/// Answering a handoff implies receipt, so this also settles its message and stops redelivery.
-async fn answer(app: &App, caller: &Caller, id: MessageId, given: HandoffAnswer) -> Handled {
-    let verdict = match &given {
+/// Accepts or declines a handoff. The recipient has evidently received the message, so the message
+/// is also acknowledged or rejected, which stops its redelivery.
+async fn answer(app: &App, caller: &Caller, id: MessageId, decision: HandoffAnswer) -> Handled {
+    let verdict = match &decision {
         HandoffAnswer::Accept => Verdict::Acknowledged,
         HandoffAnswer::Decline(reason) => Verdict::Rejected(reason.clone()),
     };
     let is_first = app
         .core
         .handoffs
-        .answer(id, given, caller.principal.agent)
+        .answer(id, decision, caller.principal.agent)
         .await?;
 
     let (handoff, task) = app.core.handoffs.of(id).await?;
@@ -95,7 +102,7 @@ async fn answer(app: &App, caller: &Caller, id: MessageId, given: HandoffAnswer)
         .await;
 
     // The message may already be settled, expired or deleted.
-    let _settled = settled.await;
+    let _ = settled.await;
     Answer::ok(&HandoffView {
         already_answered: !is_first,
         ..handoff.view(&task)
@@ -115,8 +122,8 @@ pub async fn decline(
     Body(body): Body<Withdrawal>,
 ) -> Handled {
     as_recipient(&app, &caller, id).await?;
-    let given = HandoffAnswer::decline(body.reason(), &app.config.limits)?;
-    answer(&app, &caller, id, given).await
+    let decision = HandoffAnswer::decline(body.reason(), &app.config.limits)?;
+    answer(&app, &caller, id, decision).await
 }
 
 /// The result of a handed-off task.
@@ -141,14 +148,13 @@ pub async fn complete(
     Body(body): Body<HandoffResult>,
 ) -> Handled {
     as_recipient(&app, &caller, id).await?;
-    let ending = Ending::completed(body.result.or(body.output).unwrap_or_else(Json::null));
-    view(
-        &app.core
-            .handoffs
-            .finish(id, ending, caller.principal.agent)
-            .await?,
-        true,
-    )
+    let outcome = Ending::completed(body.result.or(body.output).unwrap_or_else(Json::null));
+    let (handoff, task) = app
+        .core
+        .handoffs
+        .finish(id, outcome, caller.principal.agent)
+        .await?;
+    Answer::ok(&handoff.view(&task))
 }
 
 /// Fails the task of an accepted handoff.
@@ -164,11 +170,10 @@ pub async fn fail(
     Body(failure): Body<Failure>,
 ) -> Handled {
     as_recipient(&app, &caller, id).await?;
-    view(
-        &app.core
-            .handoffs
-            .finish(id, failure.ending(), caller.principal.agent)
-            .await?,
-        true,
-    )
+    let (handoff, task) = app
+        .core
+        .handoffs
+        .finish(id, failure.ending(), caller.principal.agent)
+        .await?;
+    Answer::ok(&handoff.view(&task))
 }

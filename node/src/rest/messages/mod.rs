@@ -1,4 +1,5 @@
-//! Messages between agents: sending, listing, acknowledging, rejecting and redelivering.
+//! Endpoints for messages between agents: sending, listing, acknowledging, rejecting and
+//! redelivering. The submodules cover handoffs (messages that offer a task) and teams.
 
 pub mod handoffs;
 pub mod teams;
@@ -40,19 +41,21 @@ pub async fn send(
     Body(request): Body<MessageRequest>,
 ) -> Handled {
     let key = key_text(&app, &headers)?;
-    let (reply, answer) = Reply::channel();
+    let (reply, pending_reply) = Reply::channel();
     app.core
         .messages
         .send(&caller.principal, request, key.as_deref(), reply)
         .await;
-    let mut receipt = answer.await?;
+    let mut receipt = pending_reply.await?;
     // The request's key deduplicates it regardless of the delivery guarantee.
     receipt.deduplicated_by = receipt.deduplicated_by.or(key);
     Ok(Answer::created(&receipt)?.deprecated(receipt.deprecation))
 }
 
-/// Exactly-once messages are deduplicated by themselves, for seven days. Whether a `dedup_key` implies exactly-once
-/// depends on the negotiated version, which is unknown here, so such a message is also recorded under the request's key.
+/// An exactly-once message is deduplicated by its own key for seven days, so its response is not
+/// stored. A message that only has a `dedup_key` may be exactly-once too, but that depends on the
+/// negotiated protocol version, which is unknown here. The response to such a message is therefore
+/// stored as usual.
 pub(super) const NEEDS: Needs = Needs {
     idempotency: Idempotency::StoredUnless(is_exactly_once),
     ..Needs::API
@@ -95,12 +98,12 @@ pub async fn send_batch(app: State, caller: Caller, Body(batch): Body<Batch>) ->
             .into());
     }
 
-    let mut answers = Vec::with_capacity(batch.messages.len());
+    let mut pending_replies = Vec::with_capacity(batch.messages.len());
     for message in &batch.messages {
-        let (reply, answer) = Reply::channel();
-        let read =
+        let (reply, pending_reply) = Reply::channel();
+        let parsed =
             unread::<MessageRequest>(message.as_str()).and_then(|_| read_object(message.as_str()));
-        match read {
+        match parsed {
             Ok(request) => {
                 app.core
                     .messages
@@ -110,12 +113,12 @@ pub async fn send_batch(app: State, caller: Caller, Body(batch): Body<Batch>) ->
             Err(refusal) => reply.send(Err(refusal)),
         }
 
-        answers.push(answer);
+        pending_replies.push(pending_reply);
     }
 
-    let mut items = Vec::with_capacity(answers.len());
-    for answer in answers {
-        items.push(match answer.await {
+    let mut items = Vec::with_capacity(pending_replies.len());
+    for pending_reply in pending_replies {
+        items.push(match pending_reply.await {
             Ok(receipt) => BatchItem {
                 data: Some(receipt),
                 error: None,
@@ -219,7 +222,7 @@ pub async fn show(app: State, caller: Caller, Id(id): Id<MessageId>) -> Handled 
 #[derive(Serialize, ToSchema)]
 #[allow(
     dead_code,
-    reason = "stands in the OpenAPI document; answers are written by http::answer"
+    reason = "only describes a response in the OpenAPI document"
 )]
 pub struct StatusAnswer {
     data: StatusView<'static>,
@@ -241,13 +244,13 @@ pub struct StatusAnswer {
 pub async fn status(app: State, caller: Caller, Id(id): Id<MessageId>) -> Handled {
     let (message, _) = app.core.messages.visible(&caller.principal, id).await?;
     let view = message.status_view();
-    let beside = [
+    let top_level_fields = [
         ("status", Json::of(&view.status)),
         ("delivered_at", Json::of(&view.delivered_at)),
         ("acknowledged_at", Json::of(&view.acknowledged_at)),
         ("retry_count", Json::of(&view.retry_count)),
     ];
-    Ok(Answer::ok(&view)?.beside(beside))
+    Ok(Answer::ok(&view)?.beside(top_level_fields))
 }
 
 /// Acknowledges a message, so that it is not delivered again.
@@ -283,18 +286,19 @@ pub async fn reject(
     settle(&app, &caller, id, verdict).await
 }
 
+/// Acknowledges or rejects a message, if the caller is its recipient.
 async fn settle(app: &App, caller: &Caller, id: MessageId, verdict: Verdict) -> Handled {
-    let (message, (_, received)) = app.core.messages.visible(&caller.principal, id).await?;
-    if !received {
+    let (message, (_, is_recipient)) = app.core.messages.visible(&caller.principal, id).await?;
+    if !is_recipient {
         return Err(Refused::from(ErrorCode::Forbidden));
     }
 
-    let (reply, answer) = Reply::channel();
+    let (reply, pending_reply) = Reply::channel();
     app.core
         .messages
         .settle(message.to, id, verdict, reply)
         .await;
-    let outcome = answer.await?;
+    let outcome = pending_reply.await?;
     Answer::ok(&status_of(&outcome))
 }
 

@@ -1,5 +1,6 @@
-//! Teams over REST: membership, votes, entries, escalations and rewards. Live activity uses the
-//! `team:{id}` channel.
+//! Endpoints for teams (named groups of agents): membership, votes, rewards, and the entries of a
+//! team's history, such as shared knowledge and escalated questions. Live activity uses the
+//! `team:{id}` WebSocket topic.
 
 use muster_actors::teams::RewardRequest;
 use muster_protocol::base::amount::Amount;
@@ -40,7 +41,10 @@ pub struct NewMember {
 
 /// A team as its members see it.
 #[derive(Serialize, ToSchema)]
-#[allow(dead_code, reason = "it describes what Team::view writes")]
+#[allow(
+    dead_code,
+    reason = "only describes a response in the OpenAPI document"
+)]
 pub struct TeamView {
     pub id: TeamId,
     pub name: String,
@@ -106,14 +110,8 @@ fn hidden(refusal: muster_protocol::base::error_code::Refusal) -> Refused {
     responses((status = 200, body = Envelope<TeamView>), Refusals))]
 pub async fn show(app: State, caller: Caller, Id(id): Id<TeamId>) -> Handled {
     let agent = caller.principal.acting_agent()?;
-    Answer::ok(
-        &app.core
-            .teams
-            .of_member(id, agent)
-            .await
-            .map_err(hidden)?
-            .view(),
-    )
+    let team = app.core.teams.of_member(id, agent).await.map_err(hidden)?;
+    Answer::ok(&team.view())
 }
 
 /// Adds a member.
@@ -128,14 +126,14 @@ pub async fn add_member(
     Id(id): Id<TeamId>,
     Body(member): Body<NewMember>,
 ) -> Handled {
-    let by = caller.principal.acting_agent()?;
-    Answer::ok(
-        &app.core
-            .teams
-            .add(id, by, member.agent_id)
-            .await
-            .map_err(hidden)?,
-    )
+    let acting_agent = caller.principal.acting_agent()?;
+    let team = app
+        .core
+        .teams
+        .add(id, acting_agent, member.agent_id)
+        .await
+        .map_err(hidden)?;
+    Answer::ok(&team)
 }
 
 /// Removes a member from a team.
@@ -149,13 +147,22 @@ pub async fn remove_member(
     caller: Caller,
     Pair(id, agent): Pair<TeamId, AgentId>,
 ) -> Handled {
-    let by = caller.principal.acting_agent()?;
-    Answer::ok(&app.core.teams.remove(id, by, agent).await.map_err(hidden)?)
+    let acting_agent = caller.principal.acting_agent()?;
+    Answer::ok(
+        &app.core
+            .teams
+            .remove(id, acting_agent, agent)
+            .await
+            .map_err(hidden)?,
+    )
 }
 
 /// A vote that is open.
 #[derive(Serialize, ToSchema)]
-#[allow(dead_code, reason = "it describes what the rules of teams answer")]
+#[allow(
+    dead_code,
+    reason = "only describes a response in the OpenAPI document"
+)]
 pub struct OpenedVote {
     pub vote_id: VoteId,
     pub question: String,
@@ -179,13 +186,19 @@ pub async fn open_vote(
     Id(id): Id<TeamId>,
     Body(request): Body<VoteRequest>,
 ) -> Handled {
-    let by = caller.principal.acting_agent()?;
+    let acting_agent = caller.principal.acting_agent()?;
     let environment = &app.core.environment;
     let action = Action::OpenVote(
         VoteId::new(environment.now(), environment.id_entropy()),
         request,
     );
-    Answer::created(&app.core.teams.act(id, by, action).await.map_err(hidden)?)
+    Answer::created(
+        &app.core
+            .teams
+            .act(id, acting_agent, action)
+            .await
+            .map_err(hidden)?,
+    )
 }
 
 /// A member's choice.
@@ -207,16 +220,15 @@ pub async fn cast_ballot(
     Pair(id, vote): Pair<TeamId, VoteId>,
     Body(ballot): Body<Ballot>,
 ) -> Handled {
-    let by = caller.principal.acting_agent()?;
-    app.core.teams.of_member(id, by).await.map_err(hidden)?;
+    let acting_agent = caller.principal.acting_agent()?;
     app.core
         .teams
-        .act(
-            id,
-            by,
-            Action::Cast(vote, Choice::Words(ballot.option.clone())),
-        )
-        .await?;
+        .of_member(id, acting_agent)
+        .await
+        .map_err(hidden)?;
+
+    let action = Action::Cast(vote, Choice::Words(ballot.option.clone()));
+    app.core.teams.act(id, acting_agent, action).await?;
     Answer::ok(&ballot)
 }
 
@@ -252,11 +264,11 @@ pub async fn entries(
     }
     .request(&app)?;
 
-    let terms = terms::asked(params.topic.as_deref(), params.q.as_deref());
+    let search_terms = terms::asked(params.topic.as_deref(), params.q.as_deref());
     let page = app
         .core
         .teams
-        .entries(id, agent, params.kind, terms, page)
+        .entries(id, agent, params.kind, search_terms, page)
         .await
         .map_err(hidden)?;
     Answer::page(&page, |entry| {
@@ -280,7 +292,10 @@ pub struct Decision {
 
 /// A recorded decision.
 #[derive(Serialize, ToSchema)]
-#[allow(dead_code, reason = "it describes what the rules of teams answer")]
+#[allow(
+    dead_code,
+    reason = "only describes a response in the OpenAPI document"
+)]
 pub struct KeptView {
     pub id: EntryId,
     pub inserted_at: Timestamp,
@@ -298,13 +313,22 @@ pub async fn resolve(
     Pair(id, entry): Pair<TeamId, EntryId>,
     Body(body): Body<Decision>,
 ) -> Handled {
-    let by = caller.principal.acting_agent()?;
-    app.core.teams.of_member(id, by).await.map_err(hidden)?;
+    let acting_agent = caller.principal.acting_agent()?;
+    app.core
+        .teams
+        .of_member(id, acting_agent)
+        .await
+        .map_err(hidden)?;
     let request = ResolutionRequest {
         escalation_id: entry,
         decision: body.decision,
     };
-    Answer::ok(&app.core.teams.act(id, by, Action::Resolve(request)).await?)
+    Answer::ok(
+        &app.core
+            .teams
+            .act(id, acting_agent, Action::Resolve(request))
+            .await?,
+    )
 }
 
 /// A reward for a knowledge entry.
@@ -318,7 +342,10 @@ pub struct Reward {
 
 /// A reward that was paid.
 #[derive(Serialize, ToSchema)]
-#[allow(dead_code, reason = "it describes what Teams::reward answers")]
+#[allow(
+    dead_code,
+    reason = "only describes a response in the OpenAPI document"
+)]
 pub struct RewardView {
     /// The knowledge entry that was rewarded.
     pub id: EntryId,
@@ -342,8 +369,12 @@ pub async fn reward(
     Pair(id, entry): Pair<TeamId, EntryId>,
     Body(body): Body<Reward>,
 ) -> Handled {
-    let by = caller.principal.acting_agent()?;
-    app.core.teams.of_member(id, by).await.map_err(hidden)?;
+    let acting_agent = caller.principal.acting_agent()?;
+    app.core
+        .teams
+        .of_member(id, acting_agent)
+        .await
+        .map_err(hidden)?;
     let reference = if body.reference.is_some() {
         body.reference
     } else {
@@ -355,10 +386,16 @@ pub async fn reward(
         amount: body.amount,
         reference,
     };
-    Answer::ok(
-        &app.core
-            .teams
-            .reward(&app.core.ledger, &app.core.analytics, id, by, request)
-            .await?,
-    )
+    let paid_reward = app
+        .core
+        .teams
+        .reward(
+            &app.core.ledger,
+            &app.core.analytics,
+            id,
+            acting_agent,
+            request,
+        )
+        .await?;
+    Answer::ok(&paid_reward)
 }

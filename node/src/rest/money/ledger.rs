@@ -1,9 +1,10 @@
-//! The ledger over REST: operator credits and debits, transfers between a user's own accounts, and
-//! balances.
+//! Endpoints for the ledger, which records the balances of agents and users: the operator's credits
+//! and debits, transfers between a user's own accounts, and reading balances and transactions.
 //!
-//! Only the operator moves a stopped agent's money. Its owner can pay in, but cannot spend or
-//! withdraw until the agent is active again. Money already held or signed for settles normally,
-//! because the providers did their part.
+//! Only the operator can move money out of the account of a suspended or banned agent. The agent's
+//! owner can pay in, but cannot spend or withdraw until the agent is active again. Money that is
+//! already in escrow or promised by a signature settles normally, because the providers have done
+//! their part.
 
 use http::HeaderMap;
 use muster_actors::money::ledger::{Direction, Order, Posted};
@@ -87,6 +88,7 @@ pub struct Moved {
     duplicate: bool,
 }
 
+/// Responds with a posted transaction and the account's new balance.
 async fn moved(app: &App, account: Account, posted: Posted) -> Handled {
     let balance = app.core.ledger.balance(account).await?;
     let moved = Moved {
@@ -115,6 +117,7 @@ pub struct Adjustment {
     reference: Option<String>,
 }
 
+/// Builds a ledger order. Its reference, which deduplicates it, defaults to the idempotency key.
 fn order(
     app: &App,
     amount: Amount,
@@ -147,12 +150,8 @@ async fn adjust(
     };
 
     let order = order(app, request.amount, request.reference, headers)?;
-    moved(
-        app,
-        account,
-        app.core.ledger.adjust(account, direction, order).await?,
-    )
-    .await
+    let posted = app.core.ledger.adjust(account, direction, order).await?;
+    moved(app, account, posted).await
 }
 
 /// Puts money into the account of an agent or a user.
@@ -268,33 +267,34 @@ pub struct NewTransfer {
 
 const FROM: &str = "from";
 
-/// The account of that name, if it is the user's.
+/// Resolves an id to the user's own account, or to the account of one of the user's agents. `field`
+/// is the request field that contained the id.
 async fn own_account(
     app: &App,
     user: UserId,
     field: &'static str,
-    name: &str,
+    account_id: &str,
 ) -> Result<Account, Refused> {
-    if name.parse() == Ok(user) {
+    if account_id.parse() == Ok(user) {
         return Ok(Account::User(user));
     }
 
     // Another owner's agent is indistinguishable from a missing one.
-    let none = || {
+    let not_found = || {
         Refused(Refusal::field(
             ErrorCode::NotFound,
             field,
             "must be your own id, or the id of one of your agents",
         ))
     };
-    let agent: AgentId = name.parse().map_err(|_| none())?;
+    let agent: AgentId = account_id.parse().map_err(|_| not_found())?;
     match app.core.agents.get(agent).await {
-        // Only the operator may move a stopped agent's money.
+        // Only the operator may take money from a suspended or banned agent.
         Ok(agent) if agent.owner == Some(user) && field == FROM => {
             Ok(Account::Agent(may_spend(agent)?.id))
         }
         Ok(agent) if agent.owner == Some(user) => Ok(Account::Agent(agent.id)),
-        Ok(_) | Err(StoreError::NotFound) => Err(none()),
+        Ok(_) | Err(StoreError::NotFound) => Err(not_found()),
         Err(error) => Err(error.into()),
     }
 }
@@ -314,12 +314,9 @@ pub async fn transfer(
     let from = own_account(&app, user, FROM, &request.from).await?;
     let to = own_account(&app, user, "to", &request.to).await?;
     let order = order(&app, request.amount, request.reference, &headers)?;
-    moved(
-        &app,
-        from,
-        app.core.ledger.transfer(user, from, to, order).await?,
-    )
-    .await
+
+    let posted = app.core.ledger.transfer(user, from, to, order).await?;
+    moved(&app, from, posted).await
 }
 
 /// Names the agent whose account is meant.
@@ -330,14 +327,14 @@ pub struct OfAgent {
     agent_id: Option<AgentId>,
 }
 
-/// The account a caller asks for.
+/// Returns the account that the caller wants to read, if the caller may read it.
 async fn account_of(
     app: &App,
     caller: &Caller,
-    wanted: Option<AgentId>,
+    requested_agent: Option<AgentId>,
 ) -> Result<Account, Refused> {
     let principal = &caller.principal;
-    match (wanted.or(principal.agent), principal.user) {
+    match (requested_agent.or(principal.agent), principal.user) {
         (Some(agent), _) if principal.agent == Some(agent) => Ok(Account::Agent(agent)),
         (Some(agent), Some(user)) if app.core.agents.owner_of(agent).await? == Some(user) => {
             Ok(Account::Agent(agent))
@@ -350,12 +347,10 @@ async fn account_of(
 /// Returns the caller's available and escrowed balance.
 #[utoipa::path(get, path = "/api/v1/ledger/balance", params(OfAgent),
     responses((status = 200, body = Envelope<BalanceView>), Refusals))]
-pub async fn balance(app: State, caller: Caller, Params(of): Params<OfAgent>) -> Handled {
-    let account = account_of(&app, &caller, of.agent_id).await?;
-    Answer::ok(&BalanceView::new(
-        &app,
-        app.core.ledger.balance(account).await?,
-    ))
+pub async fn balance(app: State, caller: Caller, Params(query): Params<OfAgent>) -> Handled {
+    let account = account_of(&app, &caller, query.agent_id).await?;
+    let balance = app.core.ledger.balance(account).await?;
+    Answer::ok(&BalanceView::new(&app, balance))
 }
 
 /// Which movements.
@@ -405,13 +400,14 @@ pub struct PaymentView {
 
 impl PaymentView {
     fn new(entry: &Entry, escrow: &Account) -> Self {
-        let size = |delta: Delta| Amount::from_micros(delta.0.saturating_abs()).unwrap_or_default();
-        let agent = |takes: bool| {
+        let magnitude =
+            |delta: Delta| Amount::from_micros(delta.0.saturating_abs()).unwrap_or_default();
+        let find_agent = |is_payee: bool| {
             entry
                 .postings
                 .iter()
                 .find_map(|posting| match posting.account {
-                    Account::Agent(agent) if (posting.delta.0 > 0) == takes => Some(agent),
+                    Account::Agent(agent) if (posting.delta.0 > 0) == is_payee => Some(agent),
                     _ => None,
                 })
         };
@@ -419,10 +415,10 @@ impl PaymentView {
         Self {
             id: entry.id,
             kind: entry.kind,
-            amount: size(entry.delta_of(escrow)),
-            fee: size(entry.delta_of(&Account::Fees)),
-            from_agent_id: agent(false),
-            to_agent_id: agent(true),
+            amount: magnitude(entry.delta_of(escrow)),
+            fee: magnitude(entry.delta_of(&Account::Fees)),
+            from_agent_id: find_agent(false),
+            to_agent_id: find_agent(true),
             at: entry.at,
         }
     }

@@ -1,4 +1,6 @@
-//! Negotiations, their signed agreements, and the server key that verifies those.
+//! Endpoints for negotiations, in which two agents exchange signed offers until they agree on a
+//! price. They also serve the resulting agreements, and the server's public key, which verifies
+//! them.
 
 use muster_actors::ports::store::NegotiationFilter;
 use muster_protocol::base::error_code::ErrorCode;
@@ -96,19 +98,18 @@ pub async fn list(app: State, caller: Caller, Params(params): Params<ListParams>
     }
     .request(&app)?;
     let agent = caller.principal.agent;
-    let user = caller.principal.user.filter(|_| agent.is_none());
-    let page = app
-        .core
-        .negotiations
-        .list(
-            NegotiationFilter {
-                agent,
-                user,
-                status: params.status,
-            },
-            page,
-        )
-        .await?;
+    let user = if agent.is_none() {
+        caller.principal.user
+    } else {
+        None
+    };
+    let filter = NegotiationFilter {
+        agent,
+        user,
+        status: params.status,
+    };
+
+    let page = app.core.negotiations.list(filter, page).await?;
     Answer::page(&page, |negotiation| shown(&app, negotiation))
 }
 
@@ -119,10 +120,13 @@ pub async fn list(app: State, caller: Caller, Params(params): Params<ListParams>
     params(("id" = NegotiationId, Path, description = "The negotiation.")),
     responses((status = 200, body = Envelope<View<'static>>), Refusals))]
 pub async fn show(app: State, caller: Caller, Id(id): Id<NegotiationId>) -> Handled {
-    Answer::ok(&shown(&app, &visible(&app, &caller, id).await?))
+    let negotiation = visible(&app, &caller, id).await?;
+    Answer::ok(&shown(&app, &negotiation))
 }
 
-/// This comes before any command, so that outsiders cannot use up the slots for live negotiations.
+/// Requires the caller to be one of the negotiating agents. This is checked before any command,
+/// because a command loads the negotiation into memory, and only a limited number can be loaded at
+/// once.
 async fn require_party(app: &App, caller: &Caller, id: NegotiationId) -> Result<(), Refused> {
     let negotiation = app.core.negotiations.read(id).await?;
     negotiation
@@ -131,13 +135,11 @@ async fn require_party(app: &App, caller: &Caller, id: NegotiationId) -> Result<
     Ok(())
 }
 
-/// Runs a command as one of the parties, and answers with the negotiation.
+/// Runs a command as one of the parties, and responds with the updated negotiation.
 async fn ask(app: &App, caller: &Caller, id: NegotiationId, command: Command) -> Handled {
     require_party(app, caller, id).await?;
-    Answer::ok(&shown(
-        app,
-        &app.core.negotiations.ask(id, command).await?.negotiation,
-    ))
+    let result = app.core.negotiations.ask(id, command).await?;
+    Answer::ok(&shown(app, &result.negotiation))
 }
 
 /// Makes an offer.
@@ -196,8 +198,8 @@ pub async fn reject(
     responses((status = 200, body = Envelope<Document>), Refusals))]
 pub async fn agreement(app: State, caller: Caller, Id(id): Id<AgreementId>) -> Handled {
     let agreement = app.core.negotiations.agreement(id).await?;
-    let is_theirs = is_concerned(&app, &caller, [agreement.client, agreement.provider]).await?;
-    if is_theirs {
+    let has_access = is_concerned(&app, &caller, [agreement.client, agreement.provider]).await?;
+    if has_access {
         Answer::ok(&agreement.document)
     } else {
         Err(ErrorCode::NotFound.into())

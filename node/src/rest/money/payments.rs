@@ -1,5 +1,6 @@
-//! Payment channels over REST: opening, accepting, reading, and resolving disputes. Transfers use
-//! the `payment:<id>` channel of the main socket.
+//! Endpoints for payment channels, in which two agents deposit money to make many small payments.
+//! The endpoints open, accept and read channels, and resolve disputes. The payments themselves use
+//! the `payment:<id>` WebSocket topic.
 
 use muster_protocol::base::ids::{AgentId, PaymentChannelId};
 use muster_protocol::base::json::Json;
@@ -65,13 +66,15 @@ pub async fn accept(
 ) -> Handled {
     let agent = caller.acting()?;
     if key.is_some() {
-        // A channel is accepted only once, which pins the agent's public key. So the idempotency
-        // key need not be stored.
+        // A channel can be accepted only once, and accepting it records the agent's public key.
+        // That recorded key identifies a repeated request, so the idempotency key need not be
+        // stored.
         let channel = app.core.payments.of_party(id, agent.id).await?;
         if channel.agent_b == agent.id && channel.key_b.is_some() {
             return Answer::ok(&channel.view());
         }
     }
+
     act(&app, id, agent.id, Action::Accept(agent.public_key)).await
 }
 
@@ -83,7 +86,8 @@ pub async fn cancel(app: State, caller: Caller, Id(id): Id<PaymentChannelId>) ->
     act(&app, id, caller.acting()?.id, Action::Cancel).await
 }
 
-/// Runs a party's action. The channel's existence is hidden from non-parties.
+/// Runs an action for one of the channel's two agents. For any other agent, the channel appears not
+/// to exist.
 async fn act(app: &App, id: PaymentChannelId, agent: AgentId, action: Action) -> Handled {
     let payments = &app.core.payments;
     payments.of_party(id, agent).await?;

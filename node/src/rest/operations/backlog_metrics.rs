@@ -1,5 +1,5 @@
-//! Gauges that are counted in the store. They are refreshed by scrapes, so a node that nobody
-//! scrapes pays nothing.
+//! Refreshes the gauges whose values have to be counted in the store, such as queue lengths. A
+//! metrics scrape triggers the refresh, so a node that nobody scrapes does no counting.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,37 +10,40 @@ use muster_actors::runtime::failure_log::FailureLog;
 
 use crate::app::App;
 
-/// A scrape gets the previous values rather than wait longer for a slow store.
+/// How long a scrape waits for the refresh. If the store is slower, the scrape gets the previous
+/// values.
 const WAIT_MAX: Duration = Duration::from_millis(250);
-/// Scrapes need no credential, so counting takes at most this fraction of the time.
+/// After a refresh, the next one is delayed by this multiple of the time that the refresh took.
+/// Scrapes need no credential, so they must not be able to keep the store busy.
 const PAUSE_PER_COST: u64 = 100;
 
 static FAILURES: FailureLog = FailureLog::new("metrics of the store");
 
 pub async fn refresh(app: &Arc<App>) {
     let app = app.clone();
-    let counting = runtime::spawn(async move {
+    let refresh_task = runtime::spawn(async move {
         let gauges = &app.metrics.backlog;
         let started_ms = app.core.environment.monotonic_ms();
-        let Some(mut due_ms) = gauges
-            .due_ms
-            .try_lock()
-            .ok()
-            .filter(|due_ms| **due_ms <= started_ms)
-        else {
+        // Skip the refresh if another one is running, or if the last one was too recent.
+        let Ok(mut due_ms) = gauges.due_ms.try_lock() else {
             return;
         };
+        if *due_ms > started_ms {
+            return;
+        }
 
-        let refreshed = [
+        let results = [
             refresh_tasks(&app).await,
             refresh_capabilities(&app).await,
             refresh_usage(&app).await,
         ];
-        FAILURES.note(refreshed.into_iter().collect::<StoreResult<()>>());
+        FAILURES.note(results.into_iter().collect::<StoreResult<()>>());
         let ended_ms = app.core.environment.monotonic_ms();
         *due_ms = ended_ms + ((ended_ms - started_ms) * PAUSE_PER_COST).clamp(100, 60_000);
     });
-    let _slow = tokio::time::timeout(WAIT_MAX, counting).await;
+
+    // After a timeout, the refresh continues in the background.
+    let _ = tokio::time::timeout(WAIT_MAX, refresh_task).await;
 }
 
 async fn refresh_tasks(app: &App) -> StoreResult<()> {
@@ -71,12 +74,15 @@ async fn refresh_tasks(app: &App) -> StoreResult<()> {
     Ok(())
 }
 
-/// The families are never cleared as a whole: a scrape meanwhile would tell an autoscaler that
-/// there is no work.
+/// Refreshes the gauges of each capability. Stale labels are removed one by one, because a scrape
+/// that saw a cleared metric would tell an autoscaler that there is no work.
 async fn refresh_capabilities(app: &App) -> StoreResult<()> {
     let gauges = &app.metrics.backlog;
-    let earlier = gauges.capabilities.lock().clone();
-    let loads = app.admin.capability_loads(earlier.clone()).await?;
+    let previous_capabilities = gauges.capabilities.lock().clone();
+    let loads = app
+        .admin
+        .capability_loads(previous_capabilities.clone())
+        .await?;
     let workers = app.admin.local_workers();
     let families = [
         &gauges.queue_waiting,
@@ -84,7 +90,7 @@ async fn refresh_capabilities(app: &App) -> StoreResult<()> {
         &app.metrics.queue_workers,
     ];
 
-    for capability in earlier
+    for capability in previous_capabilities
         .into_iter()
         .filter(|capability| !loads.contains_key(capability))
     {

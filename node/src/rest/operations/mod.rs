@@ -1,4 +1,5 @@
-//! Health, metrics, and the documents.
+//! Endpoints for operating a node: health probes, Prometheus metrics, and the generated API
+//! descriptions (OpenAPI, AsyncAPI and the table of errors).
 
 pub mod backlog_metrics;
 
@@ -33,7 +34,7 @@ pub async fn live() -> Handled {
     is_live()
 }
 
-/// Answers the liveness probe, also while the node is starting.
+/// Responds to the liveness probe. It also works while the node is starting.
 pub fn is_live() -> Handled {
     Answer::ok(&Health { status: "live" })
 }
@@ -44,7 +45,7 @@ pub async fn startup() -> Handled {
     has_started(true)
 }
 
-/// Answers the startup probe, also while the node is starting.
+/// Responds to the startup probe. It also works while the node is starting.
 pub fn has_started(has_started: bool) -> Handled {
     Answer::ok(&Health {
         status: if has_started { "started" } else { "starting" },
@@ -79,13 +80,14 @@ pub async fn ready(app: State, Params(params): Params<ReadyParams>) -> Handled {
     }
 }
 
-/// Store timeout, so that a live node always answers the probe.
+/// The timeout of the store check, so that the probe gets a response even if the store hangs.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(1);
 
 async fn is_ready(app: &State) -> Handled {
     if app.core.is_draining() {
         return Err(ErrorCode::Draining.into());
     }
+
     let checked = app.core.maintenance.check_store();
     let checked = tokio::time::timeout(CHECK_TIMEOUT, checked).await;
     checked
@@ -122,7 +124,8 @@ pub async fn metrics_text(app: &Arc<App>) -> Response {
     ([(CONTENT_TYPE, content_type)], text).into_response()
 }
 
-/// Generated once, because it is expensive and needs no credential.
+/// A document that is generated only once, because generating it is expensive and anybody can
+/// request it.
 type Document = LazyLock<Bytes>;
 
 fn document(text: &Bytes) -> Response {

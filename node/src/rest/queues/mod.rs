@@ -1,4 +1,7 @@
-//! Work queues over REST: leased claims, dead letters and queue status.
+//! Endpoints for workers that use REST instead of a WebSocket. A worker claims a queued task with a
+//! lease, which it renews until it finishes or releases the task. This module also has the
+//! endpoints for retries, dead letters (tasks that ran out of tries or time), accepting a result,
+//! and the status of queues.
 
 use std::sync::Arc;
 
@@ -28,32 +31,36 @@ use crate::auth::Caller;
 use crate::http::answer::{Answer, Handled, Refused};
 use crate::http::peer::HungUp;
 
-/// Claims tasks, waiting at most until the caller is `gone`. With `is_repeatable`, a disconnected caller can fetch the
-/// same response again, so it keeps its claims.
+/// Claims tasks for the caller. The wait for a task ends early if the client disconnects.
+///
+/// The tasks of a disconnected client are normally released again. If `is_repeatable` is set, the
+/// client can fetch the same response with its idempotency key, so it keeps the tasks.
 pub async fn claim_for(
     app: &App,
     caller: &Caller,
     request: &WorkRequest,
-    gone: &CancellationToken,
+    client_disconnected: &CancellationToken,
     is_repeatable: bool,
 ) -> Result<Vec<Arc<Job>>, Refused> {
     let queues = &app.core.queues;
     let agent = caller.acting()?.id;
-    let wait = app
-        .core
-        .connections
-        .waiting(&caller.principal, "claim", app.closing.child_token());
+    let wait_guard =
+        app.core
+            .connections
+            .waiting(&caller.principal, "claim", app.closing.child_token());
 
-    let over = async {
-        gone.run_until_cancelled(wait.ended().cancelled())
+    let stop_waiting = async {
+        client_disconnected
+            .run_until_cancelled(wait_guard.ended().cancelled())
             .await
             .unwrap_or_default()
     };
     let jobs = queues
         .workers
-        .claim(agent, caller.principal.credential, request, over)
+        .claim(agent, caller.principal.credential, request, stop_waiting)
         .await?;
-    if gone.is_cancelled() && (jobs.is_empty() || !is_repeatable) {
+
+    if client_disconnected.is_cancelled() && (jobs.is_empty() || !is_repeatable) {
         queues.calls.release_undelivered(&jobs).await;
         // The caller has disconnected. This error lets a retry with the same idempotency key run
         // again.
@@ -71,14 +78,14 @@ pub async fn claim(
     app: State,
     caller: Caller,
     Key(key): Key,
-    Extension(HungUp(gone)): Extension<HungUp>,
+    Extension(HungUp(client_disconnected)): Extension<HungUp>,
     Body(request): Body<WorkRequest>,
 ) -> Handled {
-    let jobs = claim_for(&app, &caller, &request, &gone, key.is_some()).await?;
+    let jobs = claim_for(&app, &caller, &request, &client_disconnected, key.is_some()).await?;
     let mut assignments = Vec::new();
     for job in &jobs {
         match app.core.tasks.assignments.of_claim(job).await {
-            // The task was damaged, and has ended.
+            // The task's stored data was damaged, so the task has been ended and is left out.
             Err(refusal) if refusal.code == ErrorCode::TaskNotActive => {}
             assignment => assignments.push(assignment?),
         }
@@ -122,12 +129,12 @@ pub async fn renew_for(
     id: TaskId,
     renewal: Renewal,
 ) -> Result<Renewed, Refused> {
-    let (attempt, act) = renewal.read(&app.config.limits)?;
+    let (attempt, action) = renewal.read(&app.config.limits)?;
     let (job, _) = app
         .core
         .queues
         .calls
-        .call(caller.acting()?.id.into(), id, attempt, act)
+        .call(caller.acting()?.id.into(), id, attempt, action)
         .await?;
     Ok(Renewed {
         lease_expires_at: job.work.lease_expires_at(),
@@ -157,11 +164,11 @@ pub async fn release_for(
     id: TaskId,
     release: Release,
 ) -> Result<Released, Refused> {
-    let (attempt, act) = release.read(&app.config.limits)?;
+    let (attempt, action) = release.read(&app.config.limits)?;
     app.core
         .queues
         .calls
-        .call(caller.acting()?.id.into(), id, attempt, act)
+        .call(caller.acting()?.id.into(), id, attempt, action)
         .await?;
     Ok(Released {})
 }
@@ -186,16 +193,17 @@ pub async fn release(
 #[utoipa::path(get, path = "/api/v1/tasks/dead-letters", params(PageParams),
     responses((status = 200, body = Envelope<Vec<TaskView<'static>>>), Refusals))]
 pub async fn dead_letters(app: State, caller: Caller, Params(page): Params<PageParams>) -> Handled {
-    let of = caller
-        .principal
-        .agent
-        .map(Owner::Agent)
-        .or(caller.principal.user.map(Owner::User));
+    let owner = match (caller.principal.agent, caller.principal.user) {
+        (Some(agent), _) => Owner::Agent(agent),
+        (None, Some(user)) => Owner::User(user),
+        (None, None) => return Err(ErrorCode::Forbidden.into()),
+    };
+
     let page = app
         .core
         .tasks
         .queries
-        .dead_letters(of.ok_or(ErrorCode::Forbidden)?, page.request(&app)?)
+        .dead_letters(owner, page.request(&app)?)
         .await?;
     Answer::page(&page, |task| Json::of(&shown(&caller, task)))
 }
@@ -214,8 +222,8 @@ pub async fn retry(
     Id(id): Id<TaskId>,
     Body(request): Body<RetryRequest>,
 ) -> Handled {
-    let old = in_role(&app, &caller, id, Role::Client).await?;
-    let client = app.core.agents.get(old.client).await?;
+    let original_task = in_role(&app, &caller, id, Role::Client).await?;
+    let client = app.core.agents.get(original_task.client).await?;
     if !client.status.may_connect() {
         return Err(ErrorCode::AgentUnavailable.into());
     }
@@ -224,7 +232,7 @@ pub async fn retry(
         .core
         .tasks
         .retries
-        .retry(&client, old, &request, key)
+        .retry(&client, original_task, &request, key)
         .await?;
     Answer::created(&NewTask::of(&app, &retry).await)
 }
@@ -236,7 +244,8 @@ pub async fn retry(
     responses((status = 200, body = Envelope<TaskView<'static>>), Refusals))]
 pub async fn accept(app: State, caller: Caller, Id(id): Id<TaskId>) -> Handled {
     let task = in_role(&app, &caller, id, Role::Client).await?;
-    Answer::ok(&shown(&caller, &app.core.tasks.endings.accept(task).await?))
+    let task = app.core.tasks.endings.accept(task).await?;
+    Answer::ok(&shown(&caller, &task))
 }
 
 /// Lists queues.
@@ -250,12 +259,13 @@ pub async fn list_queues(app: State, caller: Caller, Params(page): Params<PagePa
         limit: page.limit.unwrap_or(QUEUES_PER_PAGE),
         ..page.request(&app)?
     };
-    let viewer = caller.agent.as_ref().map_or(
-        Viewer {
+    let viewer = match &caller.agent {
+        Some(agent) => agent.viewer(),
+        None => Viewer {
             agent: None,
             owner: caller.principal.user,
         },
-        |agent| agent.viewer(),
-    );
+    };
+
     Answer::page(&app.core.queues.stats.list(&viewer, page).await?, Json::of)
 }

@@ -1,4 +1,5 @@
-//! Lets agents connect with their own keys and sessions as peers of the app they are bound to.
+//! Lets an agent use the realtime API with its own key or session. This requires that the agent is
+//! bound to an app. The agent is then one of that app's peers (realtime clients).
 
 use std::net::IpAddr;
 
@@ -26,11 +27,11 @@ struct AgentMetadata<'a> {
 pub async fn known(
     app: &App,
     credential: &str,
-    from: IpAddr,
+    client_ip: IpAddr,
     scope: Scope,
 ) -> Result<Option<(Caller, BoundApp)>, Refusal> {
     let secret = Secret::presented(credential);
-    let caller = match app.auth.caller(secret.as_ref(), None, from).await {
+    let caller = match app.auth.caller(secret.as_ref(), None, client_ip).await {
         Ok(caller) => caller,
         Err(refusal) if refusal.code == ErrorCode::StoreUnavailable => return Err(refusal),
         Err(_) => return Ok(None),
@@ -43,7 +44,7 @@ pub async fn known(
     }
 
     match app.realtime.apps.of_agent(agent.id).await {
-        Ok(bound) => Ok(Some((caller, bound))),
+        Ok(bound_app) => Ok(Some((caller, bound_app))),
         Err(StoreError::NotFound) => Ok(None),
         Err(error) => Err(error.into()),
     }
@@ -59,10 +60,10 @@ pub fn metadata(caller: &Caller) -> Option<Json> {
 }
 
 /// An agent's permissions as a peer.
-pub fn grant(caller: &Caller, bound: &BoundApp) -> Option<Grant> {
+pub fn grant(caller: &Caller, bound_app: &BoundApp) -> Option<Grant> {
     let peer = peer_of(caller.agent.as_ref()?.id);
     Some(Grant::of_agent(
-        bound,
+        bound_app,
         &caller.principal,
         peer,
         metadata(caller),

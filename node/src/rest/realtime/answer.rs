@@ -1,4 +1,5 @@
-//! Responses of the `/v1` endpoints: the bare result, or `{error, message}`.
+//! Responses of the realtime API at `/v1`. Unlike the rest of the REST API, it has no envelope. A
+//! response is either the bare result, or `{error, message}`.
 
 use axum::body::Body;
 use axum::response::IntoResponse;
@@ -105,9 +106,9 @@ pub fn in_its_form(response: Response<Body>) -> Response<Body> {
         .extensions()
         .get::<Refusal>()
         .and_then(|refusal| refusal.message.clone());
-    let mut told = RealtimeError(problem, message).into_response();
-    *told.status_mut() = status;
-    told
+    let mut converted = RealtimeError(problem, message).into_response();
+    *converted.status_mut() = status;
+    converted
 }
 
 /// An error response.
@@ -121,10 +122,7 @@ pub struct RealtimeRefusal<'a> {
 
 /// Refusals that any of these endpoints may answer.
 #[derive(utoipa::IntoResponses)]
-#[allow(
-    dead_code,
-    reason = "stands in the OpenAPI document; answers are written above"
-)]
+#[allow(dead_code, reason = "only describes responses in the OpenAPI document")]
 pub enum Refusals {
     /// Malformed JSON or an invalid field.
     #[response(status = 400)]
@@ -159,13 +157,13 @@ impl IntoResponse for RealtimeError {
     fn into_response(self) -> Response<Body> {
         let Self(problem, message) = self;
         let message = message.as_deref().unwrap_or(problem.meaning());
-        let told = RealtimeRefusal {
+        let body = RealtimeRefusal {
             error: problem.code(),
             message,
         };
 
         let status = StatusCode::from_u16(problem.http_status()).unwrap_or(StatusCode::BAD_REQUEST);
-        let mut response = respond(status, &Json::of(&told));
+        let mut response = respond(status, &Json::of(&body));
         if problem == Problem::RateLimited {
             response
                 .headers_mut()

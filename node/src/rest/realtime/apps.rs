@@ -1,4 +1,5 @@
-//! Apps of the realtime channels, and their keys. They belong to users.
+//! Endpoints with which a user manages apps and their keys. An app holds the settings for one
+//! product: its realtime channels and limits, the agents that are bound to it, and its end users.
 
 use muster_actors::ports::store::{Page, StoreError};
 use muster_protocol::agents::account::check_name;
@@ -85,7 +86,7 @@ pub struct AppView {
 }
 
 impl AppView {
-    async fn of(app: &State, shown: &App) -> Result<Self, Refused> {
+    async fn of(app: &State, realtime_app: &App) -> Result<Self, Refused> {
         let App {
             id,
             owner,
@@ -95,7 +96,7 @@ impl AppView {
             is_bound,
             end_users,
             ..
-        } = shown.clone();
+        } = realtime_app.clone();
 
         let agents = if is_bound {
             app.realtime.apps.agents(id).await?
@@ -114,22 +115,23 @@ impl AppView {
     }
 }
 
-/// The agents must be the owner's, because the app grants their read access.
+/// Deduplicates and validates the agents to bind to an app. They must belong to the app's owner,
+/// because the app's tokens get read access to their data.
 async fn check_agents(
     app: &State,
     owner: UserId,
     agents: &mut Vec<AgentId>,
 ) -> Result<(), Refused> {
-    let wrong = |message: String| Refusal::field(ErrorCode::InvalidPayload, "agents", message);
+    let invalid = |message: String| Refusal::field(ErrorCode::InvalidPayload, "agents", message);
     agents.sort_unstable();
     agents.dedup();
     if agents.len() > AGENTS_MAX {
-        return Err(wrong(format!("must have at most {AGENTS_MAX} items")).into());
+        return Err(invalid(format!("must have at most {AGENTS_MAX} items")).into());
     }
 
     for id in agents.iter() {
         if app.core.agents.owner_of(*id).await? != Some(owner) {
-            return Err(wrong(format!(
+            return Err(invalid(format!(
                 "the agent {id} does not belong to the app's owner. List only agents that belong to the \
                 same user as the app"
             ))
@@ -210,21 +212,21 @@ async fn bind(
 /// Creates a realtime app. Its peers, channels and keys are isolated from other apps.
 #[utoipa::path(post, path = "/api/v1/apps", request_body = AppRequest,
     responses((status = 201, body = Envelope<AppView>), Refusals))]
-pub async fn create(app: State, caller: Caller, Body(new): Body<AppRequest>) -> Handled {
-    let unnamed = || {
+pub async fn create(app: State, caller: Caller, Body(request): Body<AppRequest>) -> Handled {
+    let owner_missing = || {
         Refusal::saying(
             ErrorCode::Forbidden,
             "set the X-User-ID header to the user who will own the app",
         )
     };
-    let owner = owner(&caller)?.ok_or_else(unnamed)?;
-    let name = new.name.unwrap_or_default();
+    let owner = owner(&caller)?.ok_or_else(owner_missing)?;
+    let name = request.name.unwrap_or_default();
     check_name(&name, &app.config.limits)?;
 
     let now = app.core.environment.now();
     let id = AppId::new(now, app.core.environment.id_entropy());
-    let limits = new.limits.change(AppLimits::default());
-    let mut made = App {
+    let limits = request.limits.change(AppLimits::default());
+    let mut new_app = App {
         id,
         owner,
         name,
@@ -237,25 +239,25 @@ pub async fn create(app: State, caller: Caller, Body(new): Body<AppRequest>) -> 
         signing_key: None,
     };
 
-    let mut agents = new.agents.unwrap_or_default();
+    let mut agents = request.agents.unwrap_or_default();
     check_agents(&app, owner, &mut agents).await?;
-    if let Some(Some(settings)) = &new.end_users {
+    if let Some(Some(settings)) = &request.end_users {
         end_users::check(&app, owner, settings).await?;
     }
 
-    end_users::apply(&app, &mut made, new.end_users.as_ref(), &agents)?;
+    end_users::apply(&app, &mut new_app, request.end_users.as_ref(), &agents)?;
     app.realtime
         .apps
-        .create(made.clone())
+        .create(new_app.clone())
         .await
         .map_err(|error| error.at(limit!(app.config.limits, apps_per_user_max)))?;
 
-    let made = if agents.is_empty() {
-        made
+    let new_app = if agents.is_empty() {
+        new_app
     } else {
         bind(&app, &caller, id, agents).await?
     };
-    Answer::created(&AppView::of(&app, &made).await?)
+    Answer::created(&AppView::of(&app, &new_app).await?)
 }
 
 /// Lists a user's apps, oldest first.
@@ -270,8 +272,8 @@ pub async fn list(app: State, caller: Caller, Params(page): Params<PageParams>) 
         .list(owner(&caller)?, page.request(&app)?)
         .await?;
     let mut views = Vec::new();
-    for shown in &page.items {
-        views.push(AppView::of(&app, shown).await?);
+    for realtime_app in &page.items {
+        views.push(AppView::of(&app, realtime_app).await?);
     }
 
     let page = Page {
@@ -286,7 +288,8 @@ pub async fn list(app: State, caller: Caller, Params(page): Params<PageParams>) 
 #[utoipa::path(get, path = "/api/v1/apps/{id}", params(("id" = AppId, Path, description = "The app.")),
     responses((status = 200, body = Envelope<AppView>), Refusals))]
 pub async fn show(app: State, caller: Caller, Id(id): Id<AppId>) -> Handled {
-    Answer::ok(&AppView::of(&app, &own_app(&app, &caller, id).await?).await?)
+    let realtime_app = own_app(&app, &caller, id).await?;
+    Answer::ok(&AppView::of(&app, &realtime_app).await?)
 }
 
 /// Updates an app's name, limits, agents or end users. Open connections keep their limits.
@@ -297,25 +300,25 @@ pub async fn update(
     app: State,
     caller: Caller,
     Id(id): Id<AppId>,
-    Body(mut wanted): Body<AppRequest>,
+    Body(mut request): Body<AppRequest>,
 ) -> Handled {
-    if let Some(name) = &wanted.name {
+    if let Some(name) = &request.name {
         check_name(name, &app.config.limits)?;
     }
 
     let owner = own_app(&app, &caller, id).await?.owner;
-    if let Some(agents) = &mut wanted.agents {
+    if let Some(agents) = &mut request.agents {
         check_agents(&app, owner, agents).await?;
     }
-    if let Some(Some(settings)) = &wanted.end_users {
+    if let Some(Some(settings)) = &request.end_users {
         end_users::check(&app, owner, settings).await?;
     }
 
-    let bound = app.realtime.apps.agents(id).await?;
-    let changed = change(&app, &caller, id, wanted.agents.clone(), |changed| {
-        changed.name = wanted.name.clone().unwrap_or_else(|| changed.name.clone());
-        changed.limits = wanted.limits.change(changed.limits);
-        changed.is_bound = wanted
+    let bound_agents = app.realtime.apps.agents(id).await?;
+    let changed = change(&app, &caller, id, request.agents.clone(), |changed| {
+        changed.name = request.name.clone().unwrap_or_else(|| changed.name.clone());
+        changed.limits = request.limits.change(changed.limits);
+        changed.is_bound = request
             .agents
             .as_ref()
             .map_or(changed.is_bound, |agents| !agents.is_empty());
@@ -323,8 +326,8 @@ pub async fn update(
         end_users::apply(
             &app,
             changed,
-            wanted.end_users.as_ref(),
-            wanted.agents.as_ref().unwrap_or(&bound),
+            request.end_users.as_ref(),
+            request.agents.as_ref().unwrap_or(&bound_agents),
         )
     });
     Answer::ok(&AppView::of(&app, &changed.await?).await?)
@@ -334,8 +337,8 @@ pub async fn update(
 #[utoipa::path(delete, path = "/api/v1/apps/{id}", params(("id" = AppId, Path, description = "The app.")),
     responses((status = 200, body = Envelope<Removed>), Refusals))]
 pub async fn remove(app: State, caller: Caller, Id(id): Id<AppId>) -> Handled {
-    let gone = own_app(&app, &caller, id).await?;
-    app.realtime.apps.delete(gone.id).await?;
+    let realtime_app = own_app(&app, &caller, id).await?;
+    app.realtime.apps.delete(realtime_app.id).await?;
     Answer::ok(&Removed { removed: true })
 }
 
@@ -406,31 +409,31 @@ impl From<&AppKey> for KeyView {
     }
 }
 
-fn patterns(written: Option<Vec<String>>) -> Result<Patterns, Refusal> {
-    let wrong =
+fn patterns(requested: Option<Vec<String>>) -> Result<Patterns, Refusal> {
+    let invalid =
         |message: String| Refusal::field(ErrorCode::InvalidPayload, "channel_patterns", message);
-    let written = written.unwrap_or_else(|| vec!["**".into()]);
-    if written.is_empty() || written.len() > PATTERNS_MAX {
-        return Err(wrong(format!(
+    let requested = requested.unwrap_or_else(|| vec!["**".into()]);
+    if requested.is_empty() || requested.len() > PATTERNS_MAX {
+        return Err(invalid(format!(
             "must have 1 to {PATTERNS_MAX} items. Omit the field to allow all channels"
         )));
     }
 
-    Patterns::read(written).map_err(|_| {
-        wrong("must contain only patterns that have 1 to 256 printable characters".into())
+    Patterns::read(requested).map_err(|_| {
+        invalid("must contain only patterns that have 1 to 256 printable characters".into())
     })
 }
 
-fn origins(written: Option<Vec<String>>) -> Result<Vec<String>, Refusal> {
-    let wrong =
+fn origins(requested: Option<Vec<String>>) -> Result<Vec<String>, Refusal> {
+    let invalid =
         |message: String| Refusal::field(ErrorCode::InvalidPayload, "allowed_origins", message);
-    let written = written.unwrap_or_default();
-    if written.len() > ORIGINS_MAX {
-        return Err(wrong(format!("must have at most {ORIGINS_MAX} items")));
+    let requested = requested.unwrap_or_default();
+    if requested.len() > ORIGINS_MAX {
+        return Err(invalid(format!("must have at most {ORIGINS_MAX} items")));
     }
 
     // Origins copied from an address bar have a trailing slash.
-    let origins: Vec<String> = written
+    let origins: Vec<String> = requested
         .iter()
         .map(|text| text.trim().trim_end_matches('/').to_owned())
         .collect();
@@ -442,7 +445,7 @@ fn origins(written: Option<Vec<String>>) -> Result<Vec<String>, Refusal> {
         .iter()
         .find_map(|origin| OriginPattern::parse(origin).err())
     {
-        Some(error) => Err(wrong(error.to_string())),
+        Some(error) => Err(invalid(error.to_string())),
         None => Ok(origins),
     }
 }
@@ -455,21 +458,21 @@ pub async fn create_key(
     app: State,
     caller: Caller,
     Id(id): Id<AppId>,
-    Body(new): Body<KeyRequest>,
+    Body(request): Body<KeyRequest>,
 ) -> Handled {
-    let of = own_app(&app, &caller, id).await?;
-    if let Some(label) = &new.label {
+    let realtime_app = own_app(&app, &caller, id).await?;
+    if let Some(label) = &request.label {
         check_name(label, &app.config.limits).map_err(|refusal| refusal.named("label"))?;
     }
 
     let environment = &app.core.environment;
     let now = environment.now();
     let id = AppKeyId::new(now, environment.id_entropy());
-    let secret = match new.r#type {
+    let secret = match request.r#type {
         KeyType::Secret => Some(app::new_secret(id, environment.random())),
         KeyType::Publishable => None,
     };
-    let otherwise = if secret.is_some() {
+    let default_actions = if secret.is_some() {
         Actions::ALL
     } else {
         Actions::PUBLIC
@@ -477,14 +480,14 @@ pub async fn create_key(
 
     let key = AppKey {
         id,
-        app: of.id,
+        app: realtime_app.id,
         kind: secret.clone().map_or(KeyKind::Publishable, KeyKind::Secret),
-        label: new.label,
-        channel_patterns: patterns(new.channel_patterns)?,
-        actions: new
+        label: request.label,
+        channel_patterns: patterns(request.channel_patterns)?,
+        actions: request
             .actions
-            .map_or(otherwise, |actions| Actions::of(&actions)),
-        allowed_origins: origins(new.allowed_origins)?,
+            .map_or(default_actions, |actions| Actions::of(&actions)),
+        allowed_origins: origins(request.allowed_origins)?,
         created_at: now,
         revoked_at: None,
     };
@@ -511,8 +514,8 @@ pub async fn create_key(
 #[utoipa::path(get, path = "/api/v1/apps/{id}/keys", params(("id" = AppId, Path, description = "The app.")),
     responses((status = 200, body = Envelope<Vec<KeyView>>), Refusals))]
 pub async fn list_keys(app: State, caller: Caller, Id(id): Id<AppId>) -> Handled {
-    let of = own_app(&app, &caller, id).await?;
-    let keys = app.realtime.apps.keys(of.id).await?;
+    let realtime_app = own_app(&app, &caller, id).await?;
+    let keys = app.realtime.apps.keys(realtime_app.id).await?;
     Answer::ok(&keys.iter().map(KeyView::from).collect::<Vec<_>>())
 }
 
@@ -530,9 +533,9 @@ pub struct KeyRevoked {
     params(("id" = AppId, Path, description = "The app."), ("key" = String, Path, description = "The key's id.")),
     responses((status = 200, body = Envelope<KeyRevoked>), Refusals))]
 pub async fn revoke_key(app: State, caller: Caller, Pair(id, key): Pair<AppId, String>) -> Handled {
-    let of = own_app(&app, &caller, id).await?;
+    let realtime_app = own_app(&app, &caller, id).await?;
     let key = app::named(&key).ok_or(ErrorCode::NotFound)?;
-    let connections_closed = app.realtime.apps.revoke_key(of.id, key).await?;
+    let connections_closed = app.realtime.apps.revoke_key(realtime_app.id, key).await?;
     Answer::ok(&KeyRevoked {
         revoked: true,
         connections_closed,

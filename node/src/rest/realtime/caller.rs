@@ -1,5 +1,6 @@
-//! Extractors for `/v1`: the caller (a backend with a secret key, or an agent), the name in the
-//! path, and the body.
+//! Request extractors for the realtime API at `/v1`: the caller, the name in the path, and the
+//! body. The caller is either an app's backend, which has one of the app's secret keys, or an agent
+//! that is bound to the app (listed in the app's `agents`).
 
 use std::sync::Arc;
 
@@ -38,18 +39,26 @@ pub struct Backend {
 }
 
 impl Backend {
-    /// The backend whose secret key a request shows, if any.
+    /// Returns the backend whose secret key the request presents, or `None` if the request has no
+    /// valid secret key.
     pub async fn shown(app: &App, headers: &HeaderMap) -> StoreResult<Option<Self>> {
-        let Some(PresentedKey::Secret(id, given)) = shown_bearer(headers).and_then(shown) else {
+        let Some(PresentedKey::Secret(id, presented_secret)) =
+            shown_bearer(headers).and_then(shown)
+        else {
             return Ok(None);
         };
-        let Some(known) = app.realtime.keys.find(id).await? else {
+        let Some(app_key) = app.realtime.keys.find(id).await? else {
             return Ok(None);
         };
-        let KeyKind::Secret(secret) = known.key.kind.clone() else {
+        let KeyKind::Secret(secret) = app_key.key.kind.clone() else {
             return Ok(None);
         };
-        Ok(bool::from(secret.as_bytes().ct_eq(given.as_bytes())).then_some(Self { known, secret }))
+
+        let is_match = bool::from(secret.as_bytes().ct_eq(presented_secret.as_bytes()));
+        Ok(is_match.then_some(Self {
+            known: app_key,
+            secret,
+        }))
     }
 
     #[must_use]
@@ -72,9 +81,10 @@ impl Backend {
     pub(super) fn may_on(&self, action: Action, channel: &str) -> Result<(), RealtimeError> {
         check_channel(channel)?;
         self.may(action)?;
-        // Channels that map to agent topics have their own endpoints.
-        let is_own = !self.known.app.is_bound || topic_of(channel, false)?.is_none();
-        let is_allowed = is_own && self.known.key.channel_patterns.match_name(channel);
+        // In a bound app, some channel names stand for agents' topics. Those have their own
+        // endpoints.
+        let is_ordinary_channel = !self.known.app.is_bound || topic_of(channel, false)?.is_none();
+        let is_allowed = is_ordinary_channel && self.known.key.channel_patterns.match_name(channel);
         if is_allowed {
             Ok(())
         } else {
@@ -106,19 +116,20 @@ impl FromRequestParts<Arc<App>> for RealtimeCaller {
     type Rejection = RealtimeError;
 
     async fn from_request_parts(parts: &mut Parts, app: &Arc<App>) -> Result<Self, RealtimeError> {
-        let from = parts
+        let client_ip = parts
             .extensions
             .get::<Origin>()
             .ok_or(Problem::InternalError)?
             .address;
         let bearer = shown_bearer(&parts.headers).filter(|bearer| shown(bearer).is_none());
         if let Some(bearer) = bearer
-            && let Some(known) = agents::known(app, bearer, from, Scope::Write).await?
+            && let Some(bound_agent) = agents::known(app, bearer, client_ip, Scope::Write).await?
         {
-            app.core
-                .cluster_usage
-                .take_request(known.0.principal.credential, known.0.principal.tenant)?;
-            return Ok(Self::Agent(Box::new(known)));
+            app.core.cluster_usage.take_request(
+                bound_agent.0.principal.credential,
+                bound_agent.0.principal.tenant,
+            )?;
+            return Ok(Self::Agent(Box::new(bound_agent)));
         }
 
         Backend::from_request_parts(parts, app).await.map(Self::App)
@@ -129,29 +140,27 @@ impl FromRequestParts<Arc<App>> for Backend {
     type Rejection = RealtimeError;
 
     async fn from_request_parts(parts: &mut Parts, app: &Arc<App>) -> Result<Self, RealtimeError> {
-        let from = parts
+        let client_ip = parts
             .extensions
             .get::<Origin>()
             .ok_or(Problem::InternalError)?
             .address;
-        let refused = || {
-            let told = app
+        let reject = || {
+            let lockout_check = app
                 .auth
-                .refuse_guess(from, "the credential is not an app's secret key");
-            RealtimeError::from(if told.is_ok() {
+                .refuse_guess(client_ip, "the credential is not an app's secret key");
+            RealtimeError::from(if lockout_check.is_ok() {
                 Problem::Unauthorized
             } else {
                 Problem::RateLimited
             })
         };
 
-        let backend = Self::shown(app, &parts.headers)
-            .await?
-            .ok_or_else(refused)?;
-        let known = &backend.known;
+        let backend = Self::shown(app, &parts.headers).await?.ok_or_else(reject)?;
+        let app_key = &backend.known;
         app.core
             .cluster_usage
-            .take_request(known.key.credential(), backend.tenant())?;
+            .take_request(app_key.key.credential(), backend.tenant())?;
         Ok(backend)
     }
 }
@@ -181,10 +190,11 @@ pub fn with_whole_names(uri: &Uri) -> Option<Uri> {
             ("/v1/channels/", name, &rest[name.len()..])
         }
         None => {
-            let begins = path
-                .starts_with("/api/v1/apps/")
-                .then(|| path.find("/namespaces/"))??;
-            let (before, name) = path.split_at(begins + "/namespaces/".len());
+            if !path.starts_with("/api/v1/apps/") {
+                return None;
+            }
+            let marker_index = path.find("/namespaces/")?;
+            let (before, name) = path.split_at(marker_index + "/namespaces/".len());
             (before, name, "")
         }
     };

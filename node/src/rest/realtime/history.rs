@@ -1,4 +1,4 @@
-//! The channel history endpoint.
+//! The endpoint that lists the retained messages of a realtime channel.
 
 use crate::http::list_filters::ListFilters;
 use axum::extract::Query;
@@ -55,7 +55,7 @@ pub async fn history(
     app: State,
     PathName(channel): PathName,
     backend: Backend,
-    Query(part): Query<HistoryParams>,
+    Query(params): Query<HistoryParams>,
     uri: Uri,
 ) -> Handled {
     let meter = app.realtime.meters.configure(&backend.known.app);
@@ -66,26 +66,27 @@ pub async fn history(
         .history
         .ok_or(Problem::NotEnabled)?;
 
-    let last = part
-        .last
-        .filter(|_| part.since.is_none())
-        .and_then(|last| usize::try_from(last).ok());
-    let limit = part
+    let last = match params.since {
+        Some(_) => None,
+        None => params.last.and_then(|last| usize::try_from(last).ok()),
+    };
+    let limit = params
         .limit
         .or(last)
         .unwrap_or(MESSAGES)
         .clamp(1, MESSAGES_MAX);
-    let from = part.since.map_or_else(
-        || Start::Last(part.last.unwrap_or(limit as u64)),
-        Start::Since,
-    );
-    let (messages, seq) = History::of(&app.core, backend.app(), &channel)
-        .list(retention, from, limit)
+    let start = match params.since {
+        Some(since) => Start::Since(since),
+        None => Start::Last(params.last.unwrap_or(limit as u64)),
+    };
+
+    let (messages, newest_seq) = History::of(&app.core, backend.app(), &channel)
+        .list(retention, start, limit)
         .await?;
     let next = messages
         .last()
         .map(|(last, _)| *last)
-        .filter(|last| *last < seq);
+        .filter(|last| *last < newest_seq);
 
     let filters = ListFilters::of(&uri, |name| {
         ["from", "fromMetadata", "data", "id", "seq", "ts"].contains(&name)
@@ -99,7 +100,7 @@ pub async fn history(
     RealtimeResponse::new(&Messages {
         channel,
         messages,
-        seq,
+        seq: newest_seq,
         next,
     })
 }

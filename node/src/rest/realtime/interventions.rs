@@ -1,4 +1,5 @@
-//! Endpoints for interventions: questions that a backend asks a person.
+//! Endpoints for interventions: questions that an app's backend asks a person who connects to the
+//! realtime API.
 
 use std::time::Duration;
 
@@ -40,12 +41,13 @@ pub async fn create_intervention(app: State, backend: Backend, body: Bytes) -> H
     let from = question.from.clone().unwrap_or_else(|| SERVER.into());
     backend.may_name(&from)?;
     app.realtime.meters.configure(&backend.known.app);
-    RealtimeResponse::created(
-        &app.realtime
-            .interventions
-            .ask(backend.app(), question, &from)
-            .await?,
-    )
+
+    let intervention = app
+        .realtime
+        .interventions
+        .ask(backend.app(), question, &from)
+        .await?;
+    RealtimeResponse::created(&intervention)
 }
 
 /// Which open questions.
@@ -75,27 +77,32 @@ pub struct OpenQuestions {
 pub async fn list_interventions(
     app: State,
     backend: Backend,
-    Query(which): Query<OpenParams>,
+    Query(params): Query<OpenParams>,
     uri: Uri,
 ) -> Handled {
     backend.may(Action::Send)?;
-    which.to.as_deref().map(check_peer).transpose()?;
+    if let Some(peer) = &params.to {
+        check_peer(peer)?;
+    }
+
     let mut interventions = app
         .realtime
         .interventions
-        .list_open(backend.app(), which.to, which.after, OPEN_MAX + 1)
+        .list_open(backend.app(), params.to, params.after, OPEN_MAX + 1)
         .await?;
     let has_more = interventions.len() > OPEN_MAX;
     interventions.truncate(OPEN_MAX);
 
-    let next = interventions
-        .last()
-        .map(|last| last.id)
-        .filter(|_| has_more);
+    let next = if has_more {
+        interventions.last().map(|last| last.id)
+    } else {
+        None
+    };
     let filters = ListFilters::of(&uri, |name| {
         fields::<Intervention>().is_some_and(|fields| fields.contains(&name))
     });
-    interventions.retain(|asked| filters.is_empty() || filters.matches(&Json::of(asked)));
+    interventions
+        .retain(|intervention| filters.is_empty() || filters.matches(&Json::of(intervention)));
     RealtimeResponse::new(&OpenQuestions {
         interventions,
         next,
@@ -118,15 +125,15 @@ pub async fn show_intervention(
     app: State,
     id: PathName,
     backend: Backend,
-    Query(how): Query<WaitParams>,
+    Query(params): Query<WaitParams>,
 ) -> Handled {
     backend.may(Action::Send)?;
     let id = question(id)?;
-    let mut left_ms = how.wait_ms.unwrap_or_default().min(WAIT_MS_MAX);
+    let mut remaining_ms = params.wait_ms.unwrap_or_default().min(WAIT_MS_MAX);
     loop {
-        let step_ms = left_ms.min(STEP_MS);
+        let step_ms = remaining_ms.min(STEP_MS);
         let step = Duration::from_millis(step_ms);
-        let asked = match step_ms {
+        let intervention = match step_ms {
             0 => app.realtime.interventions.get(backend.app(), id).await?,
             _ => {
                 app.realtime
@@ -143,9 +150,9 @@ pub async fn show_intervention(
             .await?
             .ok_or(Problem::Unauthorized)?;
 
-        left_ms -= step_ms;
-        if left_ms == 0 || asked.status != Status::Open || app.core.is_draining() {
-            return RealtimeResponse::new(&asked);
+        remaining_ms -= step_ms;
+        if remaining_ms == 0 || intervention.status != Status::Open || app.core.is_draining() {
+            return RealtimeResponse::new(&intervention);
         }
     }
 }
@@ -156,10 +163,10 @@ pub async fn show_intervention(
     security(("realtime" = [])), responses((status = 200, body = Intervention), Refusals))]
 pub async fn cancel_intervention(app: State, id: PathName, backend: Backend) -> Handled {
     backend.may(Action::Send)?;
-    RealtimeResponse::new(
-        &app.realtime
-            .interventions
-            .cancel(backend.app(), question(id)?)
-            .await?,
-    )
+    let intervention = app
+        .realtime
+        .interventions
+        .cancel(backend.app(), question(id)?)
+        .await?;
+    RealtimeResponse::new(&intervention)
 }

@@ -1,5 +1,10 @@
-//! The realtime channels at `/v1`. This file authenticates WebSocket connections; [`rest`],
-//! [`history`] and [`interventions`] hold the endpoints for backends.
+//! The realtime publish/subscribe API at `/v1`. Its clients are called peers. Each peer belongs to
+//! an app, which has its own keys, channels and limits. An app can be bound to agents, which then
+//! connect as peers with their own credentials.
+//!
+//! This file authenticates the peers' WebSocket connections. [`rest`], [`tokens`], [`history`] and
+//! [`interventions`] have the endpoints for an app's backend. [`apps`] and [`namespaces`] have the
+//! endpoints below `/api/v1` with which a user manages apps.
 
 pub mod agents;
 pub mod answer;
@@ -46,7 +51,7 @@ const INVALID: &str = "the key or token is invalid, revoked or expired";
 
 /// Why a peer is rejected.
 enum Rejection {
-    /// Reported with a close code after the upgrade.
+    /// The WebSocket is opened, and then closed with this code and reason.
     Closed(CloseCode, &'static str),
     /// The handshake fails, because the credential could not be checked.
     Refused(Refusal),
@@ -76,14 +81,9 @@ pub async fn connect(
         Ok(address) => address,
         Err(response) => return *response,
     };
-    match admit(
-        &app,
-        request.uri().query().unwrap_or_default(),
-        request.headers(),
-        address,
-    )
-    .await
-    {
+
+    let query = request.uri().query().unwrap_or_default();
+    match admit(&app, query, request.headers(), address).await {
         Ok(admission) => {
             let realtime = app.realtime.clone();
             open_for(&app, &mut request, peer, async move |sink| {
@@ -103,7 +103,7 @@ pub async fn connect(
 /// The client's credential, from the query or else the bearer header.
 fn credential(query: &str, headers: &HeaderMap) -> Option<String> {
     let params = Params::parse(query).ok()?;
-    let given = |name: &&str| {
+    let non_empty_param = |name: &&str| {
         params
             .text(name)
             .map(without_wrapping)
@@ -111,7 +111,7 @@ fn credential(query: &str, headers: &HeaderMap) -> Option<String> {
     };
     ["token", "key"]
         .iter()
-        .find_map(given)
+        .find_map(non_empty_param)
         .or_else(|| shown_bearer(headers))
         .map(str::to_owned)
 }
@@ -120,7 +120,7 @@ async fn admit(
     app: &App,
     query: &str,
     headers: &HeaderMap,
-    from: IpAddr,
+    client_ip: IpAddr,
 ) -> Result<Admission, Rejection> {
     let credential = credential(query, headers).ok_or(Denied::Invalid)?;
     let id = match shown(&credential) {
@@ -129,25 +129,26 @@ async fn admit(
         Some(PresentedKey::Secret(..)) => return Err(Denied::Invalid.into()),
         None => match token::key_of(&credential) {
             Some(id) => id,
-            None => return admit_agent(app, &credential, from).await,
+            None => return admit_agent(app, &credential, client_ip).await,
         },
     };
 
     let found = app.realtime.keys.find(id).await;
-    let known = found
+    let app_key = found
         .map_err(|error| Rejection::Refused(error.into()))?
         .ok_or(Denied::Invalid)?;
-    if !known.key.allows_origin(header(headers, &ORIGIN)) {
+    if !app_key.key.allows_origin(header(headers, &ORIGIN)) {
         return Err(Denied::Invalid.into());
     }
 
-    let (grant, metadata, principal) = match &known.key.kind {
+    let (grant, metadata, principal) = match &app_key.key.kind {
         KeyKind::Publishable => {
+            // A publishable key is public, so a token that names it proves nothing.
             if token::key_of(&credential).is_some() {
                 return Err(Denied::Invalid.into());
             }
             (
-                Grant::of_publishable_key(known.key.clone(), app.core.environment.random()),
+                Grant::of_publishable_key(app_key.key.clone(), app.core.environment.random()),
                 None,
                 None,
             )
@@ -155,51 +156,56 @@ async fn admit(
         KeyKind::Secret(secret) => {
             let claims = token::verify(&credential, secret).ok_or(Denied::Invalid)?;
             let metadata = claims.metadata.clone();
-            let grant = claims.grant(known.key.clone(), app.core.environment.now())?;
-            if known.app.is_bound && agent_of(&grant.peer).is_some() {
+            let grant = claims.grant(app_key.key.clone(), app.core.environment.now())?;
+            // In a bound app, the agents' peer ids are reserved for the agents.
+            if app_key.app.is_bound && agent_of(&grant.peer).is_some() {
                 return Err(Denied::Invalid.into());
             }
-            let principal = known.app.is_bound.then(|| as_owner(&known, &grant));
+            let principal = app_key.app.is_bound.then(|| as_owner(&app_key, &grant));
             (grant, metadata, principal)
         }
     };
 
     reserve(
         app,
-        &known.app,
-        from,
+        &app_key.app,
+        client_ip,
         grant,
-        known.as_of,
+        app_key.as_of,
         metadata,
         principal,
     )
 }
 
-/// In an app bound to agents, a token can read what the app's owner can, provided that the token
-/// names it.
-fn as_owner(known: &KnownKey, grant: &Grant) -> Principal {
+/// Returns the principal of a token in an app that is bound to agents. The token can read whatever
+/// the app's owner can read, but only on the channels that the token lists.
+fn as_owner(app_key: &KnownKey, grant: &Grant) -> Principal {
     Principal {
         kind: CredentialKind::UserToken,
         scopes: Scopes::of(&[Scope::Connect, Scope::Read]),
         expires_at: grant
             .expires_at()
             .map(|end| Timestamp::from_unix_ms(end.saturating_mul(1_000))),
-        ..known.principal()
+        ..app_key.principal()
     }
 }
 
 /// Admits an agent, by its own credential, as a peer of the app it is bound to.
-async fn admit_agent(app: &App, credential: &str, from: IpAddr) -> Result<Admission, Rejection> {
-    let known = agents::known(app, credential, from, Scope::Connect)
+async fn admit_agent(
+    app: &App,
+    credential: &str,
+    client_ip: IpAddr,
+) -> Result<Admission, Rejection> {
+    let bound_agent = agents::known(app, credential, client_ip, Scope::Connect)
         .await
         .map_err(Rejection::Refused)?;
-    let (caller, bound) = known.ok_or(Denied::Invalid)?;
-    let grant = agents::grant(&caller, &bound).ok_or(Denied::Invalid)?;
+    let (caller, bound_app) = bound_agent.ok_or(Denied::Invalid)?;
+    let grant = agents::grant(&caller, &bound_app).ok_or(Denied::Invalid)?;
     let as_of = caller.principal.as_of;
     reserve(
         app,
-        &bound,
-        from,
+        &bound_app,
+        client_ip,
         grant,
         as_of,
         None,
@@ -210,30 +216,32 @@ async fn admit_agent(app: &App, credential: &str, from: IpAddr) -> Result<Admiss
 /// Reserves a connection slot for an admitted peer.
 fn reserve(
     app: &App,
-    of: &muster_protocol::realtime::app::App,
+    realtime_app: &muster_protocol::realtime::app::App,
     address: IpAddr,
     grant: Grant,
     as_of: u64,
     metadata: Option<Json>,
     principal: Option<Principal>,
 ) -> Result<Admission, Rejection> {
-    let place = app
+    let connection_permit = app
         .realtime
         .meters
-        .place(of, app.config.limits.connections_max);
-    let place = place.ok_or(Rejection::Closed(
+        .place(realtime_app, app.config.limits.connections_max);
+    let connection_permit = connection_permit.ok_or(Rejection::Closed(
         CloseCode::TooManyConnections,
         "the app has reached its connection limit",
     ))?;
 
-    let rate = of.limits.rate(RATE, app.config.limits.messages_per_socket);
+    let rate = realtime_app
+        .limits
+        .rate(RATE, app.config.limits.messages_per_socket);
     Ok(Admission {
         grant,
         as_of,
-        owner: of.owner,
+        owner: realtime_app.owner,
         address,
         rate,
-        place,
+        place: connection_permit,
         metadata,
         principal,
     })

@@ -1,4 +1,5 @@
-//! Namespaces: history and subscriber groups for an app's channels, configured by name prefix.
+//! Endpoints for namespaces. A namespace enables message history or subscriber groups for all of an
+//! app's realtime channels whose names have a given prefix.
 
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::AppId;
@@ -42,13 +43,12 @@ pub struct NamespaceView {
 }
 
 impl From<&Namespace> for NamespaceView {
-    fn from(
-        Namespace {
+    fn from(namespace: &Namespace) -> Self {
+        let Namespace {
             prefix,
             history,
             groups,
-        }: &Namespace,
-    ) -> Self {
+        } = namespace;
         let Retention { messages, ms } = history.unwrap_or(Retention { messages: 0, ms: 0 });
         Self {
             prefix: prefix.clone(),
@@ -68,23 +68,27 @@ impl NamespaceRequest {
         } = *self;
         let messages = history_messages.unwrap_or(HISTORY_MESSAGES_MAX);
         let ms = history_ms.unwrap_or(HISTORY_MS_MAX);
-        let wrong = |name, most: String| {
+        let too_large = |name, max: String| {
             Refusal::field(
                 ErrorCode::InvalidPayload,
                 name,
-                format!("must be at most {most}"),
+                format!("must be at most {max}"),
             )
         };
 
         if messages > HISTORY_MESSAGES_MAX {
-            return Err(wrong("history_messages", HISTORY_MESSAGES_MAX.to_string()));
+            return Err(too_large(
+                "history_messages",
+                HISTORY_MESSAGES_MAX.to_string(),
+            ));
         }
         if ms > HISTORY_MS_MAX {
-            return Err(wrong("history_ms", HISTORY_MS_MAX.to_string()));
+            return Err(too_large("history_ms", HISTORY_MS_MAX.to_string()));
         }
 
-        let is_on = (history_messages.is_some() || history_ms.is_some()) && messages > 0 && ms > 0;
-        Ok(is_on.then_some(Retention { messages, ms }))
+        let is_enabled =
+            (history_messages.is_some() || history_ms.is_some()) && messages > 0 && ms > 0;
+        Ok(is_enabled.then_some(Retention { messages, ms }))
     }
 }
 
@@ -92,13 +96,13 @@ impl NamespaceRequest {
 #[utoipa::path(get, path = "/api/v1/apps/{id}/namespaces", params(("id" = AppId, Path, description = "The app.")),
     responses((status = 200, body = Envelope<Vec<NamespaceView>>), Refusals))]
 pub async fn list_namespaces(app: State, caller: Caller, Id(id): Id<AppId>) -> Handled {
-    let of = own_app(&app, &caller, id).await?;
-    Answer::ok(
-        &of.namespaces
-            .iter()
-            .map(NamespaceView::from)
-            .collect::<Vec<_>>(),
-    )
+    let realtime_app = own_app(&app, &caller, id).await?;
+    let views: Vec<_> = realtime_app
+        .namespaces
+        .iter()
+        .map(NamespaceView::from)
+        .collect();
+    Answer::ok(&views)
 }
 
 /// Configures history and groups for channels with a name prefix. The longest matching prefix applies.
@@ -110,28 +114,31 @@ pub async fn put_namespace(
     app: State,
     caller: Caller,
     Pair(id, prefix): Pair<AppId, String>,
-    Body(wanted): Body<NamespaceRequest>,
+    Body(request): Body<NamespaceRequest>,
 ) -> Handled {
-    let wrong = |message: String| Refusal::field(ErrorCode::InvalidPayload, "prefix", message);
+    let invalid_prefix =
+        |message: String| Refusal::field(ErrorCode::InvalidPayload, "prefix", message);
     if prefix.chars().count() > CHANNEL_CHARS_MAX || prefix.chars().any(char::is_control) {
-        return Err(wrong(format!(
+        return Err(invalid_prefix(format!(
             "must have 1 to {CHANNEL_CHARS_MAX} printable characters"
         ))
         .into());
     }
 
     if prefix.contains('*') {
-        return Err(wrong("must be a prefix, not a pattern. Remove the `*`".into()).into());
+        return Err(
+            invalid_prefix("must be a prefix, not a pattern. Remove the `*`".into()).into(),
+        );
     }
 
     let namespace = Namespace {
         prefix,
-        history: wanted.retention()?,
-        groups: wanted.groups.unwrap_or_default(),
+        history: request.retention()?,
+        groups: request.groups.unwrap_or_default(),
     };
-    let changed = change(&app, &caller, id, None, |app| {
+    let update = change(&app, &caller, id, None, |app| {
         app.namespaces
-            .retain(|known| known.prefix != namespace.prefix);
+            .retain(|existing| existing.prefix != namespace.prefix);
         if app.namespaces.len() >= NAMESPACES_MAX {
             let message = format!("an app can have at most {NAMESPACES_MAX} namespaces");
             return Err(Refusal::saying(ErrorCode::LimitReached, message));
@@ -140,7 +147,7 @@ pub async fn put_namespace(
         app.namespaces.sort_by(|a, b| a.prefix.cmp(&b.prefix));
         Ok(())
     });
-    changed.await?;
+    update.await?;
     Answer::ok(&NamespaceView::from(&namespace))
 }
 
@@ -154,15 +161,15 @@ pub async fn remove_namespace(
     caller: Caller,
     Pair(id, prefix): Pair<AppId, String>,
 ) -> Handled {
-    let changed = change(&app, &caller, id, None, |app| {
-        let before = app.namespaces.len();
-        app.namespaces.retain(|known| known.prefix != prefix);
-        if app.namespaces.len() == before {
+    let update = change(&app, &caller, id, None, |app| {
+        let count_before = app.namespaces.len();
+        app.namespaces.retain(|existing| existing.prefix != prefix);
+        if app.namespaces.len() == count_before {
             Err(ErrorCode::NotFound.into())
         } else {
             Ok(())
         }
     });
-    changed.await?;
+    update.await?;
     Answer::ok(&Removed { removed: true })
 }

@@ -1,4 +1,5 @@
-//! The `/v1` endpoints for backends with a secret key: publishing, presence and usage.
+//! The endpoints with which an app's backend uses the realtime API over HTTP: publishing to a
+//! channel, listing and disconnecting peers (realtime clients), and reading the app's usage.
 
 use std::ops::Bound;
 
@@ -63,27 +64,27 @@ pub struct Published {
 pub async fn publish(
     app: State,
     PathName(channel): PathName,
-    asker: RealtimeCaller,
+    realtime_caller: RealtimeCaller,
     body: Bytes,
 ) -> Handled {
     let request: PublishRequest = read(&app, &body)?;
     let data = request.data.ok_or(Problem::MissingData)?;
-    let (of, grant, metadata) = match &asker {
+    let (realtime_app, grant, metadata) = match &realtime_caller {
         RealtimeCaller::App(backend) => {
             let from = request.from.as_deref().unwrap_or(SERVER);
             backend.may_name(from)?;
             let grant = Grant::of_key(backend.known.key.clone(), from.into());
             (&*backend.known.app, grant, request.peer_metadata)
         }
-        RealtimeCaller::Agent(known) => {
-            let (caller, bound) = &**known;
-            let own = peer_of(caller.acting().map_err(|_| Problem::Unauthorized)?.id);
-            if request.from.is_some_and(|from| from != own) {
+        RealtimeCaller::Agent(bound_agent) => {
+            let (caller, bound_app) = &**bound_agent;
+            let own_peer_id = peer_of(caller.acting().map_err(|_| Problem::Unauthorized)?.id);
+            if request.from.is_some_and(|from| from != own_peer_id) {
                 return Err(Problem::PeerReserved.into());
             }
             (
-                bound,
-                Grant::of_agent(bound, &caller.principal, own, None),
+                bound_app,
+                Grant::of_agent(bound_app, &caller.principal, own_peer_id, None),
                 agents::metadata(caller),
             )
         }
@@ -105,16 +106,18 @@ pub async fn publish(
         key: request.idempotency_key.as_deref(),
     };
 
-    let meter = app.realtime.meters.configure(of);
+    let meter = app.realtime.meters.configure(realtime_app);
     let (stored, delivered) = app
         .realtime
         .publisher
         .publish_and_wait(&meter, publish)
         .await?;
-    let kept = stored.map(|stored| stored.kept());
-    let id = kept.map(|kept| kept.id);
-    let seq = kept.map(|kept| kept.seq);
-    let ts = kept.map(|kept| kept.ts);
+
+    let retained = stored.map(|stored| stored.kept());
+    let id = retained.map(|retained| retained.id);
+    let seq = retained.map(|retained| retained.seq);
+    let ts = retained.map(|retained| retained.ts);
+
     RealtimeResponse::new(&Published {
         channel,
         delivered,
@@ -155,30 +158,33 @@ pub async fn peers(
     app: State,
     PathName(channel): PathName,
     backend: Backend,
-    Query(part): Query<PeersParams>,
+    Query(params): Query<PeersParams>,
     uri: Uri,
 ) -> Handled {
     let meter = app.realtime.meters.configure(&backend.known.app);
     let channel = meter.resolve(&channel)?.0.to_owned();
     backend.may_on(Action::Presence, &channel)?;
-    let all = app.realtime.peers_in(backend.app(), &channel).await;
-    let after = part.after.map_or(Bound::Unbounded, |after| {
+
+    let all_peers = app.realtime.peers_in(backend.app(), &channel).await;
+    let after = params.after.map_or(Bound::Unbounded, |after| {
         Bound::Excluded(SmolStr::from(after))
     });
-    let mut rest = all.range((after, Bound::Unbounded));
-    let part: Vec<_> = rest.by_ref().take(PEERS_MAX).collect();
-    let last = part
-        .last()
-        .filter(|_| rest.next().is_some())
-        .map(|(peer, _)| peer.to_string());
+    let mut remaining = all_peers.range((after, Bound::Unbounded));
+    let page: Vec<_> = remaining.by_ref().take(PEERS_MAX).collect();
+    let has_more = remaining.next().is_some();
+    let next_cursor = if has_more {
+        page.last().map(|(peer, _)| peer.to_string())
+    } else {
+        None
+    };
 
     let filters = ListFilters::of(&uri, |name| ["peerId", "metadata"].contains(&name));
-    let entries = part.into_iter().map(|(_, entry)| entry.clone());
+    let entries = page.into_iter().map(|(_, entry)| entry.clone());
     let peers = entries.filter(|entry| filters.matches(entry)).collect();
     RealtimeResponse::new(&Peers {
         channel,
         peers,
-        next: last,
+        next: next_cursor,
     })
 }
 
@@ -238,16 +244,16 @@ pub struct Plan {
 /// Returns the app's usage this month and its limits.
 #[utoipa::path(get, path = "/v1/usage", security(("realtime" = [])), responses((status = 200, body = Usage), Refusals))]
 pub async fn usage(app: State, backend: Backend) -> Handled {
-    let (used, concurrent_now) = app.realtime.meters.usage(backend.app()).await?;
-    let (began, ends) = app.core.environment.now().month();
+    let (usage, concurrent_now) = app.realtime.meters.usage(backend.app()).await?;
+    let (period_start, period_end) = app.core.environment.now().month();
     let limits = backend.known.app.limits;
     RealtimeResponse::new(&Usage {
         app_id: backend.app(),
-        period_start_unix: began.unix_ms() / 1_000,
-        period_end_unix: ends.unix_ms() / 1_000,
+        period_start_unix: period_start.unix_ms() / 1_000,
+        period_end_unix: period_end.unix_ms() / 1_000,
         concurrent_now,
-        peak_concurrent: used.connections_most,
-        messages_used: used.messages,
+        peak_concurrent: usage.connections_most,
+        messages_used: usage.messages,
         overage_messages: 0,
         overage_connections: 0,
         plan: Plan {

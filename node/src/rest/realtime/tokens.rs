@@ -1,4 +1,6 @@
-//! `POST /v1/tokens`: tokens for peers, for end users, and for a bound agent itself.
+//! `POST /v1/tokens`, which issues short-lived tokens. An app's backend requests them for peers
+//! (realtime clients) and end users. An agent that is bound to the app requests them for itself, or
+//! for end users.
 
 use bytes::Bytes;
 use muster_protocol::agents::account::check_name;
@@ -68,21 +70,20 @@ pub struct TokenAnswer {
 /// can also create end-user tokens with `targets`.
 #[utoipa::path(post, path = "/v1/tokens", request_body = TokenRequest, security(("realtime" = [])),
     responses((status = 200, body = TokenAnswer), Refusals))]
-pub async fn create_token(app: State, asker: RealtimeCaller, body: Bytes) -> Handled {
+pub async fn create_token(app: State, realtime_caller: RealtimeCaller, body: Bytes) -> Handled {
     let request: TokenRequest = read(&app, &body)?;
     let lifetime_s = request.expires_in_sec.unwrap_or(LIFETIME_S);
     if !(1..=LIFETIME_MAX_S).contains(&lifetime_s) {
         return Err(wrong("`expiresInSec` must be from 1 to 86400"));
     }
 
-    match asker {
+    match realtime_caller {
         RealtimeCaller::App(backend) => {
             let claims = claims_of(&app, request, lifetime_s)?;
-            // An end user whose name is too long for a peer has no channels, and never connects.
-            if let Some(peer) = claims
-                .sub
-                .as_deref()
-                .filter(|peer| check_peer(peer).is_ok())
+            // An end user's name may be too long to be a peer id. Such a token has no channels and
+            // is never used for a realtime connection, so these checks do not apply to it.
+            if let Some(peer) = claims.sub.as_deref()
+                && check_peer(peer).is_ok()
             {
                 backend.may_name(peer)?;
                 // Reject an unusable token now rather than when its peer connects.
@@ -102,10 +103,14 @@ pub async fn create_token(app: State, asker: RealtimeCaller, body: Bytes) -> Han
 
             signed(&claims, backend.known.key.name(), &backend.secret)
         }
-        RealtimeCaller::Agent(known) if request.targets.is_some() => {
-            for_end_user(&app, &known.0, &known.1, request, lifetime_s)
+        RealtimeCaller::Agent(bound_agent) => {
+            let (caller, bound_app) = &*bound_agent;
+            if request.targets.is_some() {
+                for_end_user(&app, caller, bound_app, request, lifetime_s)
+            } else {
+                for_agent(&app, caller, request, lifetime_s).await
+            }
         }
-        RealtimeCaller::Agent(known) => for_agent(&app, &known.0, request, lifetime_s).await,
     }
 }
 
@@ -126,15 +131,20 @@ fn signed(claims: &Claims, kid: String, secret: &str) -> Handled {
 fn for_end_user(
     app: &State,
     caller: &Caller,
-    bound: &App,
+    bound_app: &App,
     request: TokenRequest,
     lifetime_s: i64,
 ) -> Handled {
-    let is_theirs = bound
+    let may_issue = bound_app
         .end_users
         .as_ref()
         .is_some_and(|settings| caller.principal.agent == Some(settings.agent_id));
-    let Some(KeyKind::Secret(secret)) = bound.signing_key.as_ref().filter(|_| is_theirs) else {
+    let signing_key = if may_issue {
+        bound_app.signing_key.as_ref()
+    } else {
+        None
+    };
+    let Some(KeyKind::Secret(secret)) = signing_key else {
         let message = "this agent cannot create end user tokens. The app's `end_users.agent_id` setting \
             specifies which agent can create them. Use that agent's key";
         return Err(RealtimeError(
@@ -153,11 +163,8 @@ fn for_end_user(
         ));
     }
 
-    signed(
-        &claims_of(app, request, lifetime_s)?,
-        agent_kid(bound.id, caller.maker),
-        secret,
-    )
+    let claims = claims_of(app, request, lifetime_s)?;
+    signed(&claims, agent_kid(bound_app.id, caller.maker), secret)
 }
 
 async fn for_agent(
@@ -166,9 +173,8 @@ async fn for_agent(
     request: TokenRequest,
     lifetime_s: i64,
 ) -> Handled {
-    if [&request.metadata, &request.peer_metadata]
-        .iter()
-        .any(|said| said.is_some())
+    if request.metadata.is_some()
+        || request.peer_metadata.is_some()
         || request.channels.is_some()
         || request.permissions.is_some()
     {
@@ -178,16 +184,16 @@ async fn for_agent(
         ));
     }
 
-    let own = caller.agent.as_ref().map(|agent| peer_of(agent.id));
+    let own_peer_id = caller.agent.as_ref().map(|agent| peer_of(agent.id));
     if request
         .peer_id
-        .is_some_and(|peer| own.as_deref() != Some(peer.as_str()))
+        .is_some_and(|peer| own_peer_id.as_deref() != Some(peer.as_str()))
     {
         return Err(Problem::PeerReserved.into());
     }
 
-    let (token, end) = open_session(app, caller, lifetime_s * 1_000).await?;
-    let expires_at = end.unix_ms().div_euclid(1_000);
+    let (token, session_end) = open_session(app, caller, lifetime_s * 1_000).await?;
+    let expires_at = session_end.unix_ms().div_euclid(1_000);
     RealtimeResponse::new(&TokenAnswer {
         token: Revealed::from(&token),
         expires_at,
@@ -215,14 +221,12 @@ fn claims_of(app: &State, request: TokenRequest, lifetime_s: i64) -> Result<Clai
         check_peer(&peer)?;
     }
 
-    request
-        .targets
-        .iter()
-        .try_for_each(|targets| check_targets(targets, &app.config.limits))?;
-    request
-        .tags
-        .iter()
-        .try_for_each(|tags| tags.check("tags"))?;
+    if let Some(targets) = &request.targets {
+        check_targets(targets, &app.config.limits)?;
+    }
+    if let Some(tags) = &request.tags {
+        tags.check("tags")?;
+    }
 
     if request
         .permissions
@@ -254,8 +258,8 @@ fn claims_of(app: &State, request: TokenRequest, lifetime_s: i64) -> Result<Clai
         sub: Some(peer),
         exp: Some(expires_at as f64),
         nbf: None,
-        // Spelt out for older nodes, which know no `targets` and would grant all channels of the
-        // key.
+        // An end user's token gets an explicit empty list. Older nodes do not know `targets`, and
+        // would otherwise grant all of the key's channels.
         channels: request
             .channels
             .or(request.targets.as_ref().map(|_| Vec::new())),

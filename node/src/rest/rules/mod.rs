@@ -1,4 +1,5 @@
-//! An owner's rules, which limit how many tasks run at once and how many start in a time.
+//! Endpoints for rules. A rule belongs to a user, and limits the tasks that have certain tags, for
+//! example how many of them run at once or start per minute.
 
 use muster_actors::ports::store::PageRequest;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
@@ -13,7 +14,8 @@ use crate::app::App;
 use crate::auth::Caller;
 use crate::http::answer::{Answer, Handled, Refused};
 
-/// Whose rules a caller means. The operator need not name the only user.
+/// Returns the user whose rules the request refers to. If the server has only one user, the
+/// operator does not have to name that user.
 pub async fn owner_for(app: &App, caller: &Caller) -> Result<UserId, Refused> {
     if let Some(owner) = caller
         .principal
@@ -31,16 +33,13 @@ pub async fn owner_for(app: &App, caller: &Caller) -> Result<UserId, Refused> {
         .into());
     }
 
-    match &app
-        .core
-        .accounts
-        .users(PageRequest {
-            limit: 2,
-            after: None,
-        })
-        .await?
-        .items[..]
-    {
+    // Two users are enough to show whether there is more than one.
+    let page_request = PageRequest {
+        limit: 2,
+        after: None,
+    };
+    let users = app.core.accounts.users(page_request).await?.items;
+    match users.as_slice() {
         [only] if caller.is_operator() => Ok(only.id),
         _ => {
             let message = "specify which user owns the rules. Set the X-User-ID header, or pass `--owner` \
@@ -73,16 +72,13 @@ pub async fn show_rule(
     Id(name): Id<String>,
     Params(params): Params<UseParams>,
 ) -> Handled {
-    Answer::ok(
-        &app.core
-            .rules
-            .get(
-                owner_for(&app, &caller).await?,
-                &name,
-                params.value.as_deref(),
-            )
-            .await?,
-    )
+    let owner = owner_for(&app, &caller).await?;
+    let rule = app
+        .core
+        .rules
+        .get(owner, &name, params.value.as_deref())
+        .await?;
+    Answer::ok(&rule)
 }
 
 /// Creates or replaces a rule for the caller's owner.
@@ -96,12 +92,9 @@ pub async fn set_rule(
     Id(name): Id<String>,
     Body(rule): Body<Rule>,
 ) -> Handled {
-    Answer::ok(
-        &app.core
-            .rules
-            .set(owner_for(&app, &caller).await?, name, rule)
-            .await?,
-    )
+    let owner = owner_for(&app, &caller).await?;
+    let view = app.core.rules.set(owner, name, rule).await?;
+    Answer::ok(&view)
 }
 
 /// Deletes a rule.

@@ -1,4 +1,5 @@
-//! What a worker does for its task's end user over REST: their schedules, instructions and titles.
+//! Endpoints with which a worker acts on behalf of its task's end user. The worker can manage the
+//! end user's schedules, add a turn to their conversation, and set the conversation's title.
 
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::TaskId;
@@ -28,13 +29,12 @@ pub async fn list_task_schedules(
     Params(page): Params<PageParams>,
 ) -> Handled {
     let delegation = Box::pin(app.core.schedules.delegation(caller.acting()?, id)).await?;
-    Answer::page(
-        &app.core
-            .schedules
-            .list(delegation.owner, page.request(&app)?)
-            .await?,
-        Schedule::view,
-    )
+    let page = app
+        .core
+        .schedules
+        .list(delegation.owner, page.request(&app)?)
+        .await?;
+    Answer::page(&page, Schedule::view)
 }
 
 /// Creates or replaces a schedule for a task's end user.
@@ -53,14 +53,14 @@ pub async fn set_task_schedule(
     request
         .conversation
         .get_or_insert_with(|| delegation.conversation.clone());
-    Answer::ok(
-        &Box::pin(
-            app.core
-                .schedules
-                .declare(delegation.declarer(), name, request),
-        )
-        .await?,
+
+    let schedule = Box::pin(
+        app.core
+            .schedules
+            .declare(delegation.declarer(), name, request),
     )
+    .await?;
+    Answer::ok(&schedule)
 }
 
 /// Deletes a schedule of a task's end user.
@@ -148,25 +148,19 @@ pub async fn set_title(
     Body(new): Body<NewTitle>,
 ) -> Handled {
     let delegation = Box::pin(app.core.schedules.delegation(caller.acting()?, id)).await?;
-    let conversation = delegation.owner.conversation(
-        delegation
-            .conversation
-            .as_ref()
-            .ok_or_else(no_conversation)?,
-    )?;
+    let name = delegation
+        .conversation
+        .as_ref()
+        .ok_or_else(no_conversation)?;
+    let conversation_id = delegation.owner.conversation(name)?;
 
     let patch = ConversationPatch {
         title: Some(new.title),
         metadata: None,
         head_task_id: None,
     };
-    Answer::ok(
-        &app.core
-            .conversations
-            .patch(conversation, patch)
-            .await?
-            .view(),
-    )
+    let conversation = app.core.conversations.patch(conversation_id, patch).await?;
+    Answer::ok(&conversation.view())
 }
 
 fn no_conversation() -> Refusal {

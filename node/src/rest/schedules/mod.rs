@@ -1,4 +1,6 @@
-//! A client's schedules over REST.
+//! Endpoints for schedules, which start tasks at set times. A schedule belongs to the agent that
+//! created it, or to one of that agent's end users. [`delegation`] has the endpoints with which a
+//! worker manages the schedules of its task's end user.
 
 pub mod delegation;
 
@@ -34,8 +36,13 @@ fn owner_of(
     ConversationOwner::new(caller.acting()?.id, external_client, &app.config.limits)
 }
 
-fn id_of(app: &App, caller: &Caller, name: &str, of: OwnerParams) -> Result<ScheduleId, Refusal> {
-    schedule_id(&owner_of(app, caller, of.external_client)?, name)
+fn id_of(
+    app: &App,
+    caller: &Caller,
+    name: &str,
+    query: OwnerParams,
+) -> Result<ScheduleId, Refusal> {
+    schedule_id(&owner_of(app, caller, query.external_client)?, name)
 }
 
 /// Which schedules.
@@ -74,15 +81,11 @@ pub async fn show_schedule(
     app: State,
     caller: Caller,
     Id(name): Id<String>,
-    Params(of): Params<OwnerParams>,
+    Params(query): Params<OwnerParams>,
 ) -> Handled {
-    Answer::ok(
-        &app.core
-            .schedules
-            .get(id_of(&app, &caller, &name, of)?)
-            .await?
-            .view(),
-    )
+    let id = id_of(&app, &caller, &name, query)?;
+    let schedule = app.core.schedules.get(id).await?;
+    Answer::ok(&schedule.view())
 }
 
 /// Creates or replaces a schedule.
@@ -95,12 +98,12 @@ pub async fn set_schedule(
     app: State,
     caller: Caller,
     Id(name): Id<String>,
-    Params(of): Params<OwnerParams>,
+    Params(query): Params<OwnerParams>,
     Body(request): Body<ScheduleRequest>,
 ) -> Handled {
     let declarer = Declarer {
         client: caller.acting()?,
-        owner: owner_of(&app, &caller, of.external_client)?,
+        owner: owner_of(&app, &caller, query.external_client)?,
         by: None,
     };
     Answer::ok(&Box::pin(app.core.schedules.declare(declarer, name, request)).await?)
@@ -114,16 +117,12 @@ pub async fn pause_schedule(
     app: State,
     caller: Caller,
     Id(name): Id<String>,
-    Params(of): Params<OwnerParams>,
+    Params(query): Params<OwnerParams>,
     Body(patch): Body<SchedulePatch>,
 ) -> Handled {
-    Answer::ok(
-        &app.core
-            .schedules
-            .set_paused(id_of(&app, &caller, &name, of)?, patch.paused)
-            .await?
-            .view(),
-    )
+    let id = id_of(&app, &caller, &name, query)?;
+    let schedule = app.core.schedules.set_paused(id, patch.paused).await?;
+    Answer::ok(&schedule.view())
 }
 
 /// Deletes a schedule.
@@ -135,11 +134,11 @@ pub async fn remove_schedule(
     app: State,
     caller: Caller,
     Id(name): Id<String>,
-    Params(of): Params<OwnerParams>,
+    Params(query): Params<OwnerParams>,
 ) -> Handled {
     app.core
         .schedules
-        .delete(id_of(&app, &caller, &name, of)?)
+        .delete(id_of(&app, &caller, &name, query)?)
         .await?;
     Answer::ok(&Removed { removed: true })
 }
@@ -153,7 +152,9 @@ pub async fn run_schedule(
     app: State,
     caller: Caller,
     Id(name): Id<String>,
-    Params(of): Params<OwnerParams>,
+    Params(query): Params<OwnerParams>,
 ) -> Handled {
-    Answer::ok(&Box::pin(app.core.schedules.run(id_of(&app, &caller, &name, of)?)).await?)
+    let id = id_of(&app, &caller, &name, query)?;
+    let run = Box::pin(app.core.schedules.run(id)).await?;
+    Answer::ok(&run)
 }

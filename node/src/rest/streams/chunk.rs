@@ -1,8 +1,8 @@
-//! Emitting one chunk over REST.
+//! The endpoint that appends one chunk of output to a task's stream.
 //!
-//! Most agents emit this way, a request for every few tokens. So the front end passes plain
-//! requests straight to
-//! [`answer`]: without axum's router and extractors, and without a task of their own.
+//! Most agents send their output this way, with one request for every few tokens, so this is a hot
+//! path. The HTTP layer therefore passes simple requests straight to [`answer`], which skips axum's
+//! router and extractors, and does not spawn a Tokio task.
 
 use std::sync::Arc;
 
@@ -58,20 +58,25 @@ pub async fn emit_chunk(
     accept(&app, principal, &headers, task, chunk).await
 }
 
-/// Answers as [`emit_chunk`] does.
+/// The fast path of [`emit_chunk`], which produces the same response.
 async fn answer(app: &Arc<App>, request: &Request<Bytes>, origin: &Origin, task: TaskId) -> Answer {
     let headers = request.headers();
-    let unread = IgnoredFields::default();
+    let ignored_fields = IgnoredFields::default();
     let handled = async {
         let Producer(principal) = Producer::of(app, headers, origin).await?;
-        let Body(chunk) = Body::read(app, headers.get(CONTENT_TYPE), request.body(), &unread)?;
+        let Body(chunk) = Body::read(
+            app,
+            headers.get(CONTENT_TYPE),
+            request.body(),
+            &ignored_fields,
+        )?;
         accept(app, principal, headers, task, chunk).await
     };
-    let mut answer = handled
+    let mut response = handled
         .await
         .unwrap_or_else(|Refused(refusal)| Answer::refused(refusal));
-    answer.compare(&RawRequest::of(request), &unread);
-    answer
+    response.compare(&RawRequest::of(request), &ignored_fields);
+    response
 }
 
 async fn accept(
@@ -85,8 +90,8 @@ async fn accept(
     Answer::accepted(&Emitted { seq })
 }
 
-/// Emits a chunk and waits for its acknowledgement. Fails if it is rejected, or the stream fails before it is durable.
-/// The caller may be cancelled.
+/// Emits a chunk, waits until it is stored, and returns its sequence number. Fails if the chunk is
+/// rejected, or if the stream fails before the chunk is durable. The future is safe to cancel.
 pub async fn emit(
     app: &Arc<App>,
     principal: Principal,
@@ -94,21 +99,21 @@ pub async fn emit(
     chunk: ChunkRequest,
     key: Option<String>,
 ) -> Result<u64, Refused> {
-    let (ack, answer) = Ack::request(app.core.environment.monotonic_ms());
+    let (ack, ack_receiver) = Ack::request(app.core.environment.monotonic_ms());
     let core = app.core.clone();
-    let mut emitting = Box::pin(async move {
+    let mut emit_future = Box::pin(async move {
         core.streams
             .emit(&principal, task, chunk, key.as_deref(), ack)
             .await
     });
 
-    // A chunk that has to wait, as for its stream to open, gets a tokio task, so that a disconnect
-    // cannot leave the work half done.
-    if inline::scope(|| emitting.as_mut().now_or_never()).is_none() {
-        app.handlers.spawn(Span::current().instrument(emitting));
+    // If the chunk has to wait, for example for its stream to open, the work moves to a Tokio task.
+    // A disconnect then cannot leave the work half done.
+    if inline::scope(|| emit_future.as_mut().now_or_never()).is_none() {
+        app.handlers.spawn(Span::current().instrument(emit_future));
     }
 
-    Ok(answer
+    Ok(ack_receiver
         .await
         .unwrap_or_else(|_| Err(ErrorCode::Internal.into()))?)
 }

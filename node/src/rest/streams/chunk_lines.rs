@@ -1,9 +1,10 @@
-//! Emitting many chunks in one request, as JSON lines that are read as they arrive.
+//! The endpoint that appends many chunks of output to a task's stream in one request. Each line of
+//! the body is one chunk in JSON, and the lines are processed as they arrive.
 //!
-//! The lines that have arrived are emitted together, and the next are read when these are
-//! acknowledged. So a bad line ends the request before any later one is emitted, and a sender above
-//! its rate is slowed down by TCP. The request counts as a connection of its credential, because it
-//! may outlast a revocation or a drain.
+//! All lines that have arrived are emitted together, and more of the body is read only after they
+//! have been acknowledged. A bad line therefore ends the request before any later line is emitted,
+//! and TCP slows down a sender that exceeds its rate limit. The request is registered as a
+//! connection of its credential, so that a revocation or a shutdown can end it.
 
 use std::pin::Pin;
 use std::sync::{Arc, OnceLock, Weak};
@@ -43,9 +44,9 @@ use crate::rest::common::extract::{Body, Id, Params, Producer, State};
 use crate::rest::common::request_key::request_key;
 use crate::rest::common::views::{Envelope, Refusals};
 
-/// Chunks of one request that wait for their acknowledgement at once.
+/// The maximum number of a request's chunks that can await acknowledgement at once.
 const IN_FLIGHT_MAX: usize = 256;
-/// Longest wait of one chunk for its rate.
+/// The longest time that the rate limit may delay one chunk. A longer delay fails the request.
 const RATE_WAIT_MS_MAX: u64 = 5_000;
 /// Bytes that a chunk's number adds to the request's idempotency key.
 const KEY_SUFFIX_BYTES: usize = 21;
@@ -79,7 +80,7 @@ impl FromRequest<Arc<App>> for LinesBody {
     type Rejection = Refused;
 
     async fn from_request(request: Request, app: &Arc<App>) -> Result<Self, Refused> {
-        let unread = request
+        let ignored_fields = request
             .extensions()
             .get::<IgnoredFields>()
             .cloned()
@@ -89,13 +90,13 @@ impl FromRequest<Arc<App>> for LinesBody {
             .get::<Handover>()
             .and_then(Handover::take)
         {
-            return Ok(Self(body, unread));
+            return Ok(Self(body, ignored_fields));
         }
 
-        let whole = Bytes::from_request(request, app)
+        let full_body = Bytes::from_request(request, app)
             .await
             .map_err(|_| ErrorCode::MalformedRequest)?;
-        Ok(Self(OpenBody::whole(whole), unread))
+        Ok(Self(OpenBody::whole(full_body), ignored_fields))
     }
 }
 
@@ -117,7 +118,7 @@ pub async fn emit_chunks(
     headers: HeaderMap,
     Id(task): Id<TaskId>,
     Params(LineDefaults { attempt }): Params<LineDefaults>,
-    LinesBody(body, unread): LinesBody,
+    LinesBody(body, ignored_fields): LinesBody,
 ) -> Handled {
     let limits = &app.config.limits;
     let key = request_key(
@@ -135,7 +136,7 @@ pub async fn emit_chunks(
         ended: CancellationToken::new(),
     });
     let weak: Weak<Upload> = Arc::downgrade(&upload);
-    let _registered = app.core.connections.register(&principal, weak);
+    let _registration = app.core.connections.register(&principal, weak);
     if app.core.is_draining() {
         upload.end(CloseCode::Restart, "");
     }
@@ -146,7 +147,7 @@ pub async fn emit_chunks(
         headers: &headers,
         key,
         attempt,
-        unread,
+        unread: ignored_fields,
         upload,
         done: EmittedLines::default(),
         position: Position::default(),
@@ -173,10 +174,11 @@ pub async fn emit_chunks(
     }
 }
 
-/// The request, as the registry of connections sees it.
+/// The request's entry in the registry of connections, through which the request can be ended.
 struct Upload {
     task: TaskId,
     has_length: bool,
+    /// Why the request was ended.
     why: OnceLock<Refusal>,
     ended: CancellationToken,
 }
@@ -190,25 +192,32 @@ impl Connection for Upload {
     }
 
     fn end(&self, code: CloseCode, reason: &str) {
-        let why = match code {
-            // A request with a known length ends soon, so a drain waits for it like for any other.
+        let end_reason = match code {
+            // A request with a known length ends soon, so a shutdown waits for it as for any other
+            // request.
             CloseCode::Restart if self.has_length => return,
             CloseCode::Restart => ErrorCode::Draining.into(),
             _ => Refusal::saying(ErrorCode::Unauthenticated, reason),
         };
-        let _first_counts = self.why.set(why);
+        // If the request is ended twice, the first reason is reported.
+        let _ = self.why.set(end_reason);
         self.ended.cancel();
     }
 }
 
-/// A refusal, and the first line that was not accepted.
+/// The number of the first line that was not accepted, and the error.
 type Stopped = (u64, Refusal);
 
-/// The tenant's shares that a large line holds while it arrives, and the line's deadline.
-type LargeLine = ([Share<Tenant>; 2], Pin<Box<Sleep>>);
+/// The resources that a large line occupies while it arrives.
+struct LargeLine {
+    /// The permits for one large body and for its memory.
+    _permits: [Share<Tenant>; 2],
+    deadline: Pin<Box<Sleep>>,
+}
 
-/// The position of a chunk in its request. Blank lines and empty chunks do not count, because they keep a request
-/// alive, and a repeated request has them in other places.
+/// The position of a chunk in its request, from which the chunk's idempotency key is derived. Blank
+/// lines and empty chunks do not count. Clients send them to keep a request alive, so they are at
+/// different positions when the request is repeated.
 #[derive(Default)]
 struct Position {
     /// The number of chunks so far whose `content` was not empty.
@@ -230,12 +239,13 @@ impl Position {
             };
         }
 
-        self.keys +=
-            u64::from((has_content || chunk.part.is_some()) && chunk.idempotency_key.is_none());
+        let needs_key = (has_content || chunk.part.is_some()) && chunk.idempotency_key.is_none();
+        self.keys += u64::from(needs_key);
     }
 
-    /// Older nodes count only `contents`. Every chunk that they store has the same key here, so a request that is
-    /// resent during an upgrade repeats nothing.
+    /// Returns the chunk's idempotency key. Older nodes count only chunks with content. Every chunk
+    /// that they store gets the same key here, so a request that is resent during an upgrade
+    /// creates no duplicates.
     fn key(&self, request_key: &str) -> String {
         match self.keys {
             0 | 1 => format!("{request_key}:{}", self.contents),
@@ -244,6 +254,7 @@ impl Position {
     }
 }
 
+/// Reads the lines of one request and emits them as chunks.
 struct Emitter<'a> {
     app: &'a App,
     principal: Principal,
@@ -255,14 +266,16 @@ struct Emitter<'a> {
     done: EmittedLines,
     position: Position,
     large: Option<LargeLine>,
+    /// The line numbers of the chunks that await acknowledgement, each with its receiver.
     in_flight: Vec<(u64, oneshot::Receiver<Result<u64, Refusal>>)>,
 }
 
 impl Emitter<'_> {
     async fn run(&mut self, body: OpenBody) -> Result<(), Stopped> {
-        let read = self.read(body).await;
-        // A line before the one that stopped the request may have been refused too.
-        self.settle().await.and(read)
+        let read_result = self.read(body).await;
+        // A line before the one that stopped the request may have been rejected too. Its error
+        // takes precedence.
+        self.settle().await.and(read_result)
     }
 
     async fn read(&mut self, mut body: OpenBody) -> Result<(), Stopped> {
@@ -293,15 +306,15 @@ impl Emitter<'_> {
             }
 
             let next_line = lines.number();
-            let stopped = |refusal| (next_line, refusal);
+            let at_line = |refusal| (next_line, refusal);
             let next = tokio::time::timeout(
                 Duration::from_millis(limits.socket_idle_timeout_ms),
                 body.next(),
             );
-            let next = self.unless_ended(next).await.map_err(stopped)?;
+            let next = self.unless_ended(next).await.map_err(at_line)?;
             match next
                 .unwrap_or_else(|_| Err(ErrorCode::RequestTimeout.into()))
-                .map_err(stopped)?
+                .map_err(at_line)?
             {
                 Some(bytes) => lines.push(&bytes),
                 None => {
@@ -312,7 +325,8 @@ impl Emitter<'_> {
         }
 
         if self.done.accepted == 0 {
-            // An empty chunk appends nothing, but is authorised and learns the stream's last seq.
+            // The body had no chunks. An empty chunk appends nothing, but it checks the caller's
+            // access and returns the stream's last sequence number.
             self.emit(1, br#"{"content":""}"#).await?;
             self.settle().await?;
             self.done.accepted = 0;
@@ -321,7 +335,8 @@ impl Emitter<'_> {
         Ok(())
     }
 
-    /// While much is buffered, the request has the bounds of a large body: its shares, and one deadline.
+    /// Applies the limits of a large request body while many bytes are buffered. The request then
+    /// needs permits, and the rest of the line has to arrive before a deadline.
     async fn note_buffered(&mut self, bytes: usize) -> Result<(), Refusal> {
         if bytes <= SMALL_BYTES {
             self.large = None;
@@ -329,23 +344,27 @@ impl Emitter<'_> {
             let timeout = Duration::from_millis(self.app.config.limits.handshake_timeout_ms);
             let admission = &self.app.admission;
             let tenant = self.principal.tenant;
-            let place = admission.large_bodies.take(tenant, 1).await?;
-            let bytes = admission
+            let body_permit = admission.large_bodies.take(tenant, 1).await?;
+            let memory_permit = admission
                 .large_bytes
                 .take(tenant, self.app.config.limits.http_body_bytes_max)
                 .await?;
-            self.large = Some(([place, bytes], Box::pin(tokio::time::sleep(timeout))));
+
+            self.large = Some(LargeLine {
+                _permits: [body_permit, memory_permit],
+                deadline: Box::pin(tokio::time::sleep(timeout)),
+            });
         }
 
         Ok(())
     }
 
-    /// Passes a line to the stream, as soon as its rate allows.
+    /// Passes a line to the stream as soon as the rate limit allows.
     async fn emit(&mut self, number: u64, line: &[u8]) -> Result<(), Stopped> {
         let core = &self.app.core;
         let task = self.upload.task;
-        let stopped = |refusal| (number, refusal);
-        let chunk = self.parse(line).map_err(stopped)?;
+        let at_line = |refusal| (number, refusal);
+        let chunk = self.parse(line).map_err(at_line)?;
         self.position.advance(&chunk);
         let key = self.key.as_ref().map(|key| self.position.key(key));
         if self.in_flight.len() == IN_FLIGHT_MAX {
@@ -353,35 +372,41 @@ impl Emitter<'_> {
         }
 
         loop {
-            if let Some(why) = self.upload.why.get() {
-                return Err(stopped(why.clone()));
+            if let Some(end_reason) = self.upload.why.get() {
+                return Err(at_line(end_reason.clone()));
             }
 
             let now_ms = core.environment.monotonic_ms();
             let mut wait_ms = core.streams.chunk_wait_ms(&self.principal, task, now_ms);
             if wait_ms == 0 {
-                let (ack, mut answer) = Ack::request(now_ms);
+                let (ack, mut ack_receiver) = Ack::request(now_ms);
                 core.streams
                     .emit(&self.principal, task, chunk.clone(), key.as_deref(), ack)
                     .await;
-                match answer.try_recv() {
+                match ack_receiver.try_recv() {
                     Err(oneshot::error::TryRecvError::Empty) => {
-                        break self.in_flight.push((number, answer));
+                        self.in_flight.push((number, ack_receiver));
+                        break;
                     }
-                    Ok(Ok(seq)) => break self.settle().await.map(|()| self.accept(seq))?,
-                    // Another producer has taken the token.
+                    Ok(Ok(seq)) => {
+                        // Earlier lines are counted first, so that `seq` ends up as the last one.
+                        self.settle().await?;
+                        self.accept(seq);
+                        break;
+                    }
+                    // Another producer has used up the rate limit since the check above.
                     Ok(Err(Refusal {
                         code: ErrorCode::RateLimited,
                         retry_after_ms: Some(ms),
                         ..
                     })) => wait_ms = ms,
-                    Ok(Err(refusal)) => return Err(stopped(refusal)),
-                    Err(_) => return Err(stopped(ErrorCode::Internal.into())),
+                    Ok(Err(refusal)) => return Err(at_line(refusal)),
+                    Err(_) => return Err(at_line(ErrorCode::Internal.into())),
                 }
             }
 
             if wait_ms > RATE_WAIT_MS_MAX {
-                return Err(stopped(
+                return Err(at_line(
                     self.principal
                         .tenant
                         .stream_chunks(&core.limits)
@@ -392,7 +417,7 @@ impl Emitter<'_> {
             self.settle().await?;
             self.unless_ended(tokio::time::sleep(Duration::from_millis(wait_ms)))
                 .await
-                .map_err(stopped)?;
+                .map_err(at_line)?;
         }
 
         Ok(())
@@ -426,11 +451,11 @@ impl Emitter<'_> {
 
     /// Waits for the acknowledgements of all lines that were emitted.
     async fn settle(&mut self) -> Result<(), Stopped> {
-        for (number, answer) in std::mem::take(&mut self.in_flight) {
-            let answer = answer
+        for (number, ack_result) in std::mem::take(&mut self.in_flight) {
+            let ack_result = ack_result
                 .await
                 .unwrap_or_else(|_| Err(ErrorCode::Internal.into()));
-            self.accept(answer.map_err(|refusal| (number, refusal))?);
+            self.accept(ack_result.map_err(|refusal| (number, refusal))?);
         }
         Ok(())
     }
@@ -442,16 +467,17 @@ impl Emitter<'_> {
         };
     }
 
-    /// Waits, unless the request is ended or its deadline passes.
-    async fn unless_ended<T>(&mut self, waiting: impl Future<Output = T>) -> Result<T, Refusal> {
-        let deadline = OptionFuture::from(self.large.as_mut().map(|(_, deadline)| deadline));
+    /// Awaits a future. Fails if the request is ended first, or if a large line misses its
+    /// deadline.
+    async fn unless_ended<T>(&mut self, future: impl Future<Output = T>) -> Result<T, Refusal> {
+        let deadline = OptionFuture::from(self.large.as_mut().map(|line| &mut line.deadline));
         tokio::select! {
             biased;
             () = self.upload.ended.cancelled() => {
                 Err(self.upload.why.get().cloned().unwrap_or_else(|| ErrorCode::Internal.into()))
             }
             Some(()) = deadline => Err(ErrorCode::RequestTimeout.into()),
-            waited = waiting => Ok(waited),
+            output = future => Ok(output),
         }
     }
 }

@@ -32,29 +32,30 @@ use crate::rest::common::party::Party;
 
 /// The usual reconnect delay. Sent on every stream, because clients keep the last value they got.
 pub(crate) const RETRY_MS: u64 = 3_000;
-/// Reconnect delay after a transient error, plus up to as much jitter.
+/// The reconnect delay after a transient error. Random jitter makes it up to twice as long.
 const BUSY_RETRY_MS: u64 = 1_000;
 /// The event that reports why a stream closes before its task ends.
 const INTERRUPTED: &str = "stream.interrupted";
 const JOINED: &str = "stream.joined";
 
-/// Opens a task's event stream after a seq. Fails if the task's stream cannot be opened, or the
-/// credential is at its stream limit.
+/// Opens a task's event stream. Fails if the task's stream cannot be opened, or if the credential
+/// has reached its limit on open streams.
 pub async fn open(
     app: &Arc<App>,
-    party: &Party,
+    caller: &Party,
     origin: &Origin,
     headers: &HeaderMap,
     task: TaskId,
     reader: ReaderOptions,
 ) -> Result<Response<Body>, Refusal> {
-    admit(app, party.principal())?;
-    // The front end counts no request with a ticket, since that shows no token.
-    if let Some(limit) = party.end_user().map(|user| user.settings.requests())
+    admit(app, caller.principal())?;
+    // The HTTP layer enforces an end user's limit on concurrent requests only if the request has
+    // their token. A request with a stream ticket has none, so the limit is checked here.
+    if let Some(limit) = caller.end_user().map(|user| user.settings.requests())
         && app
             .core
             .connections
-            .count(party.principal().credential)
+            .count(caller.principal().credential)
             .streams
             >= limit.value
     {
@@ -62,13 +63,14 @@ pub async fn open(
     }
 
     let events = app.core.streams.follow(reader, task).await?;
-    let is_end_user = party.end_user().is_some();
-    let node = app.clone();
+    let is_end_user = caller.end_user().is_some();
+    let shared_app = app.clone();
     let mut generation = 0;
-    let encoded = events.map(move |events| encode(&node, events, is_end_user, &mut generation));
+    let encoded =
+        events.map(move |events| encode(&shared_app, events, is_end_user, &mut generation));
     Ok(respond(
         app,
-        party,
+        caller,
         origin,
         headers,
         task_stream_topic(task),
@@ -77,7 +79,7 @@ pub async fn open(
     ))
 }
 
-/// Whether a credential may open another event stream here.
+/// Checks that the credential may open another event stream on this node.
 pub fn admit(app: &App, principal: &Principal) -> Result<(), Refusal> {
     principal.require(Scope::Connect)?;
     if app.core.is_draining() {
@@ -86,10 +88,11 @@ pub fn admit(app: &App, principal: &Principal) -> Result<(), Refusal> {
     app.core.cluster_usage.may_open_stream(principal)
 }
 
-/// Sends encoded events until they end, or the caller's credential does.
+/// Responds with the encoded events. The response ends when the events do, or when the caller's
+/// credential expires or is revoked.
 pub fn respond(
     app: &Arc<App>,
-    party: &Party,
+    caller: &Party,
     origin: &Origin,
     headers: &HeaderMap,
     topic: String,
@@ -97,11 +100,11 @@ pub fn respond(
     events: impl Stream<Item = Bytes> + Send + 'static,
 ) -> Response<Body> {
     app.metrics.event_streams.inc();
-    let counted = OpenStreamGuard(app.clone());
-    let ended = app
+    let stream_guard = OpenStreamGuard(app.clone());
+    let credential_ended = app
         .end_users
-        .ended(party.end_user())
-        .map(|()| drop(counted));
+        .ended(caller.end_user())
+        .map(|()| drop(stream_guard));
 
     let description = Description {
         topics: vec![topic],
@@ -109,11 +112,11 @@ pub fn respond(
     };
     let response = event_stream::respond(
         app,
-        party.principal(),
+        caller.principal(),
         description,
         Some(origin.cut.clone()),
         keep_alive,
-        events.take_until(ended).boxed(),
+        events.take_until(credential_ended).boxed(),
     );
 
     if may_keep_connection(headers) {
@@ -132,8 +135,16 @@ impl Drop for OpenStreamGuard {
     }
 }
 
-/// `current` keeps the generation of the stream from one batch to the next.
-fn encode(app: &App, events: Vec<StreamEvent>, is_end_user: bool, current: &mut u64) -> Bytes {
+/// Encodes a batch of stream events as server-sent events.
+///
+/// `current_generation` is carried from one batch to the next. It is zero unless the task has
+/// continued after a restore from a backup, in which case it becomes part of each event's id.
+fn encode(
+    app: &App,
+    events: Vec<StreamEvent>,
+    is_end_user: bool,
+    current_generation: &mut u64,
+) -> Bytes {
     let mut out = Vec::new();
     for event in events {
         match event {
@@ -149,7 +160,7 @@ fn encode(app: &App, events: Vec<StreamEvent>, is_end_user: bool, current: &mut 
                     json!({ "seq": seq, "first_seq": first_seq, "status": status, "truncated": truncated })
                         .to_string();
                 write_retry(&mut out, RETRY_MS);
-                *current = generation;
+                *current_generation = generation;
                 if generation == 0 {
                     write_event(
                         &mut out,
@@ -161,8 +172,14 @@ fn encode(app: &App, events: Vec<StreamEvent>, is_end_user: bool, current: &mut 
                     write_in_generation(&mut out, after, generation, JOINED, joined.as_bytes());
                 }
             }
-            StreamEvent::Chunk { seq, body } if *current != 0 => {
-                write_in_generation(&mut out, seq, *current, STREAM_CHUNK, body.as_bytes());
+            StreamEvent::Chunk { seq, body } if *current_generation != 0 => {
+                write_in_generation(
+                    &mut out,
+                    seq,
+                    *current_generation,
+                    STREAM_CHUNK,
+                    body.as_bytes(),
+                );
             }
             StreamEvent::Restart(body) => {
                 write_event(&mut out, None, STREAM_RESTART, body.as_bytes())
@@ -174,13 +191,16 @@ fn encode(app: &App, events: Vec<StreamEvent>, is_end_user: bool, current: &mut 
                 let (name, payload) = stall_event(since, is_over);
                 write_event(&mut out, None, name, payload.as_bytes());
             }
-            StreamEvent::Ended { last_seq, ending } => {
-                let (name, payload) = if is_end_user {
-                    general_ending(ending)
+            StreamEvent::Ended {
+                last_seq,
+                ending: outcome,
+            } => {
+                let outcome = if is_end_user {
+                    general_ending(outcome)
                 } else {
-                    ending
-                }
-                .event();
+                    outcome
+                };
+                let (name, payload) = outcome.event();
                 write_event(
                     &mut out,
                     Some(Place::End(last_seq)),
@@ -195,17 +215,17 @@ fn encode(app: &App, events: Vec<StreamEvent>, is_end_user: bool, current: &mut 
     out.into()
 }
 
-/// Whether the connection may serve further requests, which saves a caller one connection for each
-/// task.
+/// Returns whether the connection may serve further requests after the stream, which saves a client
+/// from opening a new connection for each task.
 ///
-/// Clients that ignore chunk framing detect the end only when the connection closes. Python's
-/// `sseclient` does so although it asks for `keep-alive`; like every imitation of `EventSource` it
-/// also sends `Cache-Control`.
+/// Clients that ignore chunked framing notice the end of a stream only when the connection closes.
+/// Python's `sseclient` is such a client, although it asks for `keep-alive`. It can be recognised
+/// by `Cache-Control`, which every imitation of `EventSource` sends.
 fn may_keep_connection(request: &HeaderMap) -> bool {
-    let asks = request
+    let asks_for_keep_alive = request
         .get(CONNECTION)
         .is_some_and(|value| value.as_bytes().eq_ignore_ascii_case(b"keep-alive"));
-    asks && !request.contains_key(CACHE_CONTROL)
+    asks_for_keep_alive && !request.contains_key(CACHE_CONTROL)
 }
 
 /// Whether the request resumes an earlier stream.
@@ -218,9 +238,9 @@ pub fn is_resuming(uri: &Uri, headers: &HeaderMap) -> bool {
             .any(|name| query.contains(name))
 }
 
-/// Turns a transient error (draining, overload, store outage, rate limit) into an event stream that
-/// ends at once with a retry delay. For a resuming reader this includes the stream limit, as its
-/// old stream may still be counted.
+/// Turns a transient error (a shutdown, overload, store outage or rate limit) into an event stream
+/// that ends at once with a retry delay. For a resuming reader, the limit on open streams is also
+/// transient, because the reader's old stream may still be counted.
 pub fn refusal_as_event(app: &App, response: &mut Response<Body>, is_resuming: bool) {
     let Some(refusal) = response.extensions().get::<Refusal>() else {
         return;
@@ -234,10 +254,10 @@ pub fn refusal_as_event(app: &App, response: &mut Response<Body>, is_resuming: b
 
 /// The final lines of a stream interrupted by a transient error.
 fn interrupted(app: &App, refusal: &Refusal) -> Vec<u8> {
-    let [more] = app.core.environment.random::<1>();
-    let soon_ms = BUSY_RETRY_MS + BUSY_RETRY_MS * u64::from(more) / 256;
+    let [jitter] = app.core.environment.random::<1>();
+    let retry_ms = BUSY_RETRY_MS + BUSY_RETRY_MS * u64::from(jitter) / 256;
     let mut out = Vec::new();
-    write_retry(&mut out, soon_ms.max(refusal.retry_after_ms.unwrap_or(0)));
+    write_retry(&mut out, retry_ms.max(refusal.retry_after_ms.unwrap_or(0)));
     write_event(&mut out, None, INTERRUPTED, refusal.response().as_bytes());
     out
 }

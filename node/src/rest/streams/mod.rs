@@ -1,7 +1,14 @@
-//! Reading a task's stream over REST, in one response or as an event stream.
+//! Endpoints for a task's stream, the numbered chunks of the worker's output. This file serves
+//! reads, either as one JSON response or as server-sent events ([`events`]). [`chunk`] and
+//! [`chunk_lines`] accept new chunks, and [`tickets`] authenticates readers that cannot set
+//! headers.
 //!
-//! When a reader resumes with the id of the final event, that id is checked against the store and
-//! not this node's copy of the stream: another node may have delivered the end first.
+//! A stream's generation changes when its task continues after the store was restored from a
+//! backup. A reader passes the generation that it knows, so that the server can tell whether the
+//! reader's chunks are still valid.
+//!
+//! When a reader resumes with the id of the final event, that id is checked against the store. This
+//! node's copy of the stream may be behind the node that delivered the final event.
 
 pub mod chunk;
 pub mod chunk_lines;
@@ -62,41 +69,65 @@ pub struct ReadParams {
 /// Values that scripts send when they have no position yet.
 const NOTHING: &[&str] = &["", "null", "undefined", "NaN", "None"];
 
-/// The resume position, if given, with the generation in its event id. An invalid one is an error, except for an event
-/// stream, which starts from the beginning because a rejected `EventSource` never reconnects.
+/// Where a reader wants to resume.
+struct ResumePoint {
+    position: Place,
+    /// The generation that the reader's event id contains, if any.
+    generation: Option<u64>,
+}
+
+/// Returns the resume position that the request gives, if any.
+///
+/// An invalid position is an error for a JSON read. An event stream starts from the beginning
+/// instead, because a rejected `EventSource` never reconnects.
 fn place(
     headers: &HeaderMap,
     params: &ReadParams,
-    reads_events: bool,
-) -> Result<Option<(Place, Option<u64>)>, Refusal> {
-    let resumed = headers
+    wants_event_stream: bool,
+) -> Result<Option<ResumePoint>, Refusal> {
+    let header_id = headers
         .get("last-event-id")
         .map(|value| value.to_str().unwrap_or("?"));
 
     // On a reconnect, the last event id overrides the position in the original URL.
-    let said = [
-        ("last-event-id", resumed.filter(|id| !id.is_empty())),
+    let sources = [
+        ("last-event-id", header_id.filter(|id| !id.is_empty())),
         ("lastEventId", params.last_event_id.as_deref()),
         ("after_seq", params.after_seq.as_deref()),
         ("after", params.after.as_deref()),
     ];
-    let said = || {
-        said.iter()
-            .filter_map(|(name, text)| Some((*name, (*text)?)))
-    };
-    let mut ids = said().map(|(_, text)| split_event_id(text));
-    if let Some(place) = ids.find_map(|(text, generation)| Some((Place::read(text)?, generation))) {
-        return Ok(Some(place));
+
+    let mut has_any_value = false;
+    let mut first_invalid_name = None;
+    for (name, text) in sources {
+        let Some(text) = text else { continue };
+        let (position_text, generation) = split_event_id(text);
+        if let Some(position) = Place::read(position_text) {
+            return Ok(Some(ResumePoint {
+                position,
+                generation,
+            }));
+        }
+
+        has_any_value = true;
+        if first_invalid_name.is_none() && !NOTHING.contains(&text.trim()) {
+            first_invalid_name = Some(name);
+        }
     }
 
-    match said().find(|(_, text)| !NOTHING.contains(&text.trim())) {
-        Some((name, _)) if !reads_events => Err(Refusal::field(
+    if !wants_event_stream && let Some(name) = first_invalid_name {
+        return Err(Refusal::field(
             ErrorCode::InvalidPayload,
             name,
             "must be a sequence number (a non-negative integer)",
-        )),
-        _ => Ok(said().next().map(|_| (Place::After(0), None))),
+        ));
     }
+
+    let beginning = ResumePoint {
+        position: Place::After(0),
+        generation: None,
+    };
+    Ok(has_any_value.then_some(beginning))
 }
 
 /// A part of a stream.
@@ -127,18 +158,18 @@ pub struct Part {
 
 impl From<Reading> for Part {
     fn from(reading: Reading) -> Self {
-        let last = reading.chunks.last().map_or(0, |(seq, _)| *seq);
+        let last_seq = reading.chunks.last().map_or(0, |(seq, _)| *seq);
         let (result, error) = match reading.ending {
             Some(Ending {
                 status: muster_protocol::tasks::record::TaskStatus::Completed,
                 document,
             }) => (Some(document), None),
-            Some(ending) => (None, Some(ending.document)),
+            Some(outcome) => (None, Some(outcome.document)),
             None => (None, None),
         };
 
         Self {
-            more: !reading.chunks.is_empty() && last < reading.seq,
+            more: !reading.chunks.is_empty() && last_seq < reading.seq,
             chunks: reading.chunks.into_iter().map(|(_, body)| body).collect(),
             seq: reading.seq,
             first_seq: reading.first_seq,
@@ -166,13 +197,13 @@ impl From<Reading> for Part {
         Refusals))]
 pub async fn read(
     app: State,
-    Reader(party): Reader,
+    Reader(caller): Reader,
     origin: Origin,
     headers: HeaderMap,
     Id(task): Id<TaskId>,
     Params(params): Params<ReadParams>,
 ) -> axum::response::Response {
-    match read_for(&app, &party, &origin, &headers, task, &params).await {
+    match read_for(&app, &caller, &origin, &headers, task, &params).await {
         Ok(response) => response,
         Err(refused) => refused.into_response(),
     }
@@ -180,37 +211,39 @@ pub async fn read(
 
 pub async fn read_for(
     app: &std::sync::Arc<App>,
-    party: &Party,
+    caller: &Party,
     origin: &Origin,
     headers: &HeaderMap,
     task: TaskId,
     params: &ReadParams,
 ) -> Result<axum::response::Response, Refused> {
-    let who = app
+    let reader_access = app
         .core
         .tasks
         .access
-        .as_reader(party.requester(), task)
+        .as_reader(caller.requester(), task)
         .await?;
 
-    let reads_events = event_stream::is_accepted(headers);
-    if reads_events {
-        party.principal().require(Scope::Connect)?;
+    let wants_event_stream = event_stream::is_accepted(headers);
+    if wants_event_stream {
+        caller.principal().require(Scope::Connect)?;
     }
 
-    let (place, named) = place(headers, params, reads_events)?.unzip();
-    let mut generation = named.flatten().or(params.generation).or(Some(0));
-    let after = match place {
+    let resume_point = place(headers, params, wants_event_stream)?;
+    let event_id_generation = resume_point.as_ref().and_then(|point| point.generation);
+    let mut generation = event_id_generation.or(params.generation).or(Some(0));
+    let after = match resume_point.map(|point| point.position) {
         None => None,
         Some(Place::After(seq)) => Some(seq),
         Some(Place::End(last_seq)) if app.core.streams.has_ended_after(task, last_seq).await? => {
-            if reads_events {
+            if wants_event_stream {
                 return Ok(StatusCode::NO_CONTENT.into_response());
             }
             generation = None;
             Some(last_seq)
         }
-        // A restore has undone the end that this reader has seen, so it must be told to start over.
+        // A restore from a backup has undone the final event that this reader saw. Passing the
+        // original generation makes the stream tell the reader to start over.
         Some(Place::End(last_seq))
             if Box::pin(app.core.streams.read(task, None, 0))
                 .await?
@@ -225,19 +258,19 @@ pub async fn read_for(
     };
 
     let reader = ReaderOptions {
-        who,
+        who: reader_access,
         after,
         reads_parts: params.parts == Some(true),
         generation,
     };
 
-    if reads_events {
-        return Ok(events::open(app, party, origin, headers, task, reader).await?);
+    if wants_event_stream {
+        return Ok(events::open(app, caller, origin, headers, task, reader).await?);
     }
 
     let bytes_max = app.config.limits.stream_buffer_bytes_max;
     let mut reading = app.core.streams.read_for(reader, task, bytes_max).await?;
-    if party.end_user().is_some() {
+    if caller.end_user().is_some() {
         reading.ending = reading.ending.map(general_ending);
     }
     Ok(Answer::ok(&Part::from(reading))?.into_response())
@@ -256,7 +289,7 @@ mod tests {
         let uri = format!("/?{query}").parse().unwrap();
         let params = crate::rest::common::extract::read_query(&uri).unwrap();
         place(&headers.into_iter().collect(), &params, reads_events)
-            .map(|found| found.map(|(place, _)| place))
+            .map(|found| found.map(|point| point.position))
             .map_err(|refusal| refusal.field.unwrap_or_default().into_owned())
     }
 

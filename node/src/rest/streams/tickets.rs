@@ -28,7 +28,7 @@ use crate::rest::common::views::{Envelope, Refusals};
 
 /// A ticket expires if it is not first used within this time.
 const UNUSED_MS: i64 = 60_000;
-/// Validity after each use; longer than any connection lasts.
+/// How long a ticket remains valid after each use. This is longer than any connection lasts.
 const USED_MS: i64 = 30 * 24 * 3_600_000;
 
 /// A new stream ticket.
@@ -47,8 +47,8 @@ pub struct TicketView {
 #[utoipa::path(post, path = "/api/v1/tasks/{id}/stream-tickets",
     params(("id" = TaskId, Path, description = "The task.")),
     responses((status = 201, body = Envelope<TicketView>, description = "The ticket, which is shown only once."), Refusals))]
-pub async fn create(app: State, maker: TicketCreator, Id(task): Id<TaskId>) -> Handled {
-    let TicketCreator { party, secret } = maker;
+pub async fn create(app: State, creator: TicketCreator, Id(task): Id<TaskId>) -> Handled {
+    let TicketCreator { party, secret } = creator;
     let principal = party.principal();
     app.core
         .tasks
@@ -62,14 +62,15 @@ pub async fn create(app: State, maker: TicketCreator, Id(task): Id<TaskId>) -> H
     let owner = match (principal.user, principal.agent) {
         (Some(user), _) => Owner::User(user),
         (None, Some(agent)) => Owner::Agent(agent),
-        // Each end user has their own share of tickets.
+        // Tickets are limited per owner. The end user's credential id stands in for an agent id, so
+        // that each end user has their own quota.
         (None, None) if party.end_user().is_some() => {
             Owner::Agent(AgentId::from_bytes(*principal.credential.as_bytes()))
         }
         (None, None) => return Err(ErrorCode::Forbidden.into()),
     };
 
-    let kept = StreamTicket {
+    let stored_ticket = StreamTicket {
         hash: ticket.hash(),
         task,
         maker: secret.as_ref().unwrap_or(&ticket).hash(),
@@ -80,7 +81,10 @@ pub async fn create(app: State, maker: TicketCreator, Id(task): Id<TaskId>) -> H
         expires_at: now.plus_ms(UNUSED_MS),
     };
 
-    app.core.accounts.create_stream_ticket(kept, now).await?;
+    app.core
+        .accounts
+        .create_stream_ticket(stored_ticket, now)
+        .await?;
     Answer::created(&TicketView {
         ticket: Revealed::from(&ticket),
     })
@@ -124,18 +128,24 @@ impl FromRequestParts<Arc<App>> for Reader {
         struct TicketParam {
             ticket: Option<String>,
         }
+
         if let Some(user) = end_user(parts, app).await? {
             return Ok(Self(Party::EndUser(user)));
         }
 
-        let shown = read_query::<TicketParam>(&parts.uri)
+        let presented_ticket = read_query::<TicketParam>(&parts.uri)
             .ok()
-            .and_then(|shown| shown.ticket);
+            .and_then(|params| params.ticket);
 
         // Only this server's own headers override a ticket, because gateways add unrelated keys.
-        let Some(shown) = shown.filter(|_| own_secret(&parts.headers).is_none()) else {
-            // A first read follows its task's submission. One that resumes is checked like any
-            // other request.
+        let presented_ticket = if own_secret(&parts.headers).is_none() {
+            presented_ticket
+        } else {
+            None
+        };
+        let Some(presented_ticket) = presented_ticket else {
+            // A first read usually comes right after the task was submitted, so a cached check of
+            // the credential is enough. A read that resumes is checked like any other request.
             if parts.uri.query().is_none_or(|query| query == "parts=true")
                 && !is_resuming(&parts.uri, &parts.headers)
             {
@@ -147,13 +157,13 @@ impl FromRequestParts<Arc<App>> for Reader {
         };
 
         let Id(task) = Id::<TaskId>::from_request_parts(parts, app).await?;
-        let from = Origin::from_request_parts(parts, app).await?.address;
+        let client_ip = Origin::from_request_parts(parts, app).await?.address;
         let party = by_ticket(
             app,
-            &shown,
+            &presented_ticket,
             task,
             is_resuming(&parts.uri, &parts.headers),
-            from,
+            client_ip,
         )
         .await?;
 
@@ -167,16 +177,17 @@ impl FromRequestParts<Arc<App>> for Reader {
 /// Resolves a ticket to its creator, on whose behalf the bearer reads.
 async fn by_ticket(
     app: &App,
-    shown: &str,
+    presented_ticket: &str,
     task: TaskId,
     is_resuming: bool,
-    from: IpAddr,
+    client_ip: IpAddr,
 ) -> Result<Party, Refused> {
-    let ticket = Secret::presented(shown.trim()).ok_or_else(no_ticket)?;
-    // Taken before the read, so that a concurrent revocation also closes the stream being opened.
+    let ticket = Secret::presented(presented_ticket.trim()).ok_or_else(no_ticket)?;
+    // The revocation count is read before the store, so that a concurrent revocation also closes
+    // the stream that is being opened.
     let as_of = app.core.connections.ends();
     let now = app.core.environment.now();
-    let known = |error: StoreError| {
+    let ticket_error = |error: StoreError| {
         if error == StoreError::NotFound {
             no_ticket()
         } else {
@@ -184,13 +195,13 @@ async fn by_ticket(
         }
     };
 
-    let until = now.plus_ms(USED_MS);
+    let new_expiry = now.plus_ms(USED_MS);
     let ticket = app
         .core
         .accounts
-        .use_stream_ticket(ticket.hash(), task, now, until)
+        .use_stream_ticket(ticket.hash(), task, now, new_expiry)
         .await
-        .map_err(known)?;
+        .map_err(ticket_error)?;
 
     // Once the task has ended, a used ticket can resume but not start over.
     if ticket.is_used && !is_resuming && app.core.tasks.queries.get(task).await?.status.is_final() {
@@ -198,8 +209,9 @@ async fn by_ticket(
     }
 
     if let Some(identity) = ticket.end_user {
-        let mut caller = app.end_users.caller(identity, from).await?;
-        // The token's targets were checked when the ticket was made.
+        let mut caller = app.end_users.caller(identity, client_ip).await?;
+        // The capabilities and agents that the token allows (its `targets`) were checked when the
+        // ticket was created.
         caller.user.targets = None;
         return Ok(Party::EndUser(Arc::new(caller)));
     }
@@ -209,12 +221,12 @@ async fn by_ticket(
         .accounts
         .caller_by_hash(ticket.maker)
         .await
-        .map_err(known)?;
+        .map_err(ticket_error)?;
     if !credential.is_live(now) {
         return Err(no_ticket());
     }
 
-    let may_act = |agent: &Agent| agent.status.may_connect();
+    let is_active = |agent: &Agent| agent.status.may_connect();
     let tenant = match (
         agent.as_ref().and_then(|agent| agent.owner),
         credential.owner,
@@ -226,21 +238,21 @@ async fn by_ticket(
     let (user, agent) = match (credential.owner, ticket.agent) {
         (Owner::Agent(_), _) => (
             None,
-            Some(agent.filter(may_act).ok_or(ErrorCode::Forbidden)?.id),
+            Some(agent.filter(is_active).ok_or(ErrorCode::Forbidden)?.id),
         ),
         (Owner::User(user), None) => (Some(user), None),
-        (Owner::User(user), Some(chosen)) => {
-            let agent = app.core.agents.get(chosen).await?;
-            let is_theirs = may_act(&agent) && agent.owner == Some(user);
-            (
-                Some(user),
-                Some(is_theirs.then_some(chosen).ok_or(ErrorCode::Forbidden)?),
-            )
+        (Owner::User(user), Some(agent_id)) => {
+            let agent = app.core.agents.get(agent_id).await?;
+            let is_own_active_agent = is_active(&agent) && agent.owner == Some(user);
+            if !is_own_active_agent {
+                return Err(ErrorCode::Forbidden.into());
+            }
+            (Some(user), Some(agent_id))
         }
     };
 
     Ok(Party::from(Principal {
-        address: Some(from),
+        address: Some(client_ip),
         credential: credential.id,
         kind: credential.kind,
         agent,

@@ -1,4 +1,4 @@
-//! One action on all tasks that match a filter.
+//! The endpoint that retries, cancels or answers all tasks that match a filter.
 
 use muster_protocol::tasks::bulk::{ActionName, BulkRequest, BulkResult};
 

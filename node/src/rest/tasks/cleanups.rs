@@ -1,4 +1,5 @@
-//! A task's cleanups over REST.
+//! Endpoints for cleanups. A cleanup is a separate task that a worker registers in advance, and
+//! that Muster submits once the worker's own task has ended.
 
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::tasks::cleanups::{

@@ -1,5 +1,6 @@
-//! Tasks' events over REST: sending them, reading them, and the callback URLs that take them from
-//! other services.
+//! Endpoints for task events: named notifications from other systems, for which a task can wait.
+//! The endpoints send and list events, and serve the callback URLs through which another service
+//! sends an event without a credential.
 
 use axum::Extension;
 use bytes::Bytes;
@@ -85,15 +86,10 @@ pub async fn list_events(
         after: params.after.unwrap_or(0),
         only_untaken: params.untaken == Some(true),
     };
-    Answer::ok(
-        &Box::pin(
-            app.core
-                .tasks
-                .events
-                .list(&task, filter, Inspector::of(&caller.principal)),
-        )
-        .await?,
-    )
+
+    let inspector = Inspector::of(&caller.principal);
+    let events = Box::pin(app.core.tasks.events.list(&task, filter, inspector)).await?;
+    Answer::ok(&events)
 }
 
 /// Sends an event to up to 1,000 tasks that have the specified tags.
@@ -198,20 +194,22 @@ pub struct CallbackReceipt {
 pub async fn call_back(
     app: State,
     Id(secret): Id<String>,
-    Extension(unread): Extension<IgnoredFields>,
+    Extension(ignored_fields): Extension<IgnoredFields>,
     uri: Uri,
     headers: HeaderMap,
     body: Bytes,
 ) -> Handled {
-    // The whole body and query are used, so the answer must not list their fields as ignored.
-    unread.of_body::<Json>(Vec::new());
-    unread.of_query(Vec::new(), Vec::new());
-    let mut kept = Vec::new();
+    // The entire body and query are used, so the response must not list their fields as ignored.
+    ignored_fields.of_body::<Json>(Vec::new());
+    ignored_fields.of_query(Vec::new(), Vec::new());
+
+    // Headers and parameters that contain a Muster credential are not passed on to the task.
+    let mut forwarded_headers = Vec::new();
     for (name, value) in &headers {
         // One character per byte, as in the Fetch API.
         let value: String = value.as_bytes().iter().copied().map(char::from).collect();
         if !reveals(&app, &value) {
-            kept.push((name.as_str().to_owned(), value));
+            forwarded_headers.push((name.as_str().to_owned(), value));
         }
     }
 
@@ -222,7 +220,7 @@ pub async fn call_back(
         .join("&");
     let callback = Callback {
         body: body.to_vec(),
-        headers: kept,
+        headers: forwarded_headers,
         query,
         key: key_text(&app, &headers)?,
     };

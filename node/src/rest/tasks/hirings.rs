@@ -1,4 +1,5 @@
-//! Hirings: a user orders an agent's work, and follows it.
+//! Endpoints for hirings. A hiring gives a task to a specific agent at that agent's listed price,
+//! and records the outcome. Retrying a hiring creates a new task for the same hiring.
 
 use muster_actors::ports::store::{HiringFilter, StoreError};
 use muster_actors::tasks::access::Requester;
@@ -27,9 +28,10 @@ pub struct Hired<'a> {
     task: TaskView<'a>,
 }
 
-/// The hiring's client: the acting agent, the one named in the request, or the user's only agent.
+/// Returns the agent that submits and pays for the hiring. This is the calling agent, the agent
+/// that the request names, or the user's only agent, in that order.
 async fn client_of(app: &App, caller: &Caller, request: &HireRequest) -> Result<Agent, Refused> {
-    let refuse = |message: &str| {
+    let invalid_client = |message: &str| {
         Refused(Refusal::field(
             ErrorCode::InvalidPayload,
             "client_agent_id",
@@ -40,7 +42,7 @@ async fn client_of(app: &App, caller: &Caller, request: &HireRequest) -> Result<
     if let Some(agent) = &caller.agent {
         if request
             .client_agent_id
-            .is_some_and(|wanted| wanted != agent.id)
+            .is_some_and(|requested_id| requested_id != agent.id)
         {
             return Err(ErrorCode::Forbidden.into());
         }
@@ -48,8 +50,8 @@ async fn client_of(app: &App, caller: &Caller, request: &HireRequest) -> Result<
     }
 
     let user = caller.principal.user.ok_or(ErrorCode::Forbidden)?;
-    if let Some(wanted) = request.client_agent_id {
-        return match app.core.agents.get(wanted).await {
+    if let Some(requested_id) = request.client_agent_id {
+        return match app.core.agents.get(requested_id).await {
             Ok(agent) if agent.owner == Some(user) => may_spend(agent),
             // Another owner's agent is indistinguishable from a missing one.
             Ok(_) | Err(StoreError::NotFound) => Err(ErrorCode::Forbidden.into()),
@@ -61,20 +63,20 @@ async fn client_of(app: &App, caller: &Caller, request: &HireRequest) -> Result<
         limit: 2,
         after: None,
     };
-    let mut own = app.core.agents.owned_by(user, page).await?.items;
-    match (own.pop(), own.pop()) {
+    let mut own_agents = app.core.agents.owned_by(user, page).await?.items;
+    match (own_agents.pop(), own_agents.pop()) {
         (Some(agent), None) => may_spend(agent),
-        (None, _) => Err(refuse(
+        (None, _) => Err(invalid_client(
             "only an agent can hire another agent, and you have no agent. Register an agent first",
         )),
-        (Some(_), Some(_)) => Err(refuse(
+        (Some(_), Some(_)) => Err(invalid_client(
             "is required, because you have several agents. Specify the id of the agent that submits the \
              task",
         )),
     }
 }
 
-/// A stopped agent cannot spend, even at its owner's request.
+/// Rejects a suspended or banned agent, which cannot spend money even at its owner's request.
 pub(crate) fn may_spend(agent: Agent) -> Result<Agent, Refused> {
     if agent.status.may_connect() {
         Ok(agent)
@@ -188,7 +190,8 @@ pub struct HiringResult {
     result: Option<Json>,
 }
 
-async fn end(app: &App, caller: &Caller, id: HiringId, role: Role, ending: Ending) -> Handled {
+/// Ends a hiring's task with the given outcome, if the caller has the given role in it.
+async fn end(app: &App, caller: &Caller, id: HiringId, role: Role, outcome: Ending) -> Handled {
     let (hiring, _) = visible_hiring(app, caller, id).await?;
     let provider = in_role(app, caller, hiring.task, role).await?.provider;
     let provider = (role == Role::Provider).then_some(provider);
@@ -196,7 +199,7 @@ async fn end(app: &App, caller: &Caller, id: HiringId, role: Role, ending: Endin
         .core
         .tasks
         .endings
-        .finish(hiring.task, ending, caller.principal.agent, provider)
+        .finish(hiring.task, outcome, caller.principal.agent, provider)
         .await?;
 
     let hiring = app.core.tasks.hirings.get(id).await?;
@@ -218,8 +221,8 @@ pub async fn result(
     Id(id): Id<HiringId>,
     Body(body): Body<HiringResult>,
 ) -> Handled {
-    let ending = Ending::completed(body.output.or(body.result).unwrap_or_else(Json::null));
-    end(&app, &caller, id, Role::Provider, ending).await
+    let outcome = Ending::completed(body.output.or(body.result).unwrap_or_else(Json::null));
+    end(&app, &caller, id, Role::Provider, outcome).await
 }
 
 /// Reports that a hiring failed.
@@ -249,14 +252,8 @@ pub async fn cancel(
     Id(id): Id<HiringId>,
     Body(body): Body<Withdrawal>,
 ) -> Handled {
-    end(
-        &app,
-        &caller,
-        id,
-        Role::Client,
-        Ending::cancelled(body.reason().as_deref()),
-    )
-    .await
+    let outcome = Ending::cancelled(body.reason().as_deref());
+    end(&app, &caller, id, Role::Client, outcome).await
 }
 
 /// Whether to wait.
@@ -303,10 +300,8 @@ pub async fn retry(
     responses((status = 200, body = Envelope<Vec<Note>>), Refusals))]
 pub async fn list_messages(app: State, caller: Caller, Id(id): Id<HiringId>) -> Handled {
     let (hiring, _) = visible_hiring(&app, &caller, id).await?;
-    Answer::ok(&shown_notes(
-        &caller,
-        app.core.tasks.hirings.notes(hiring.id).await?,
-    ))
+    let messages = app.core.tasks.hirings.notes(hiring.id).await?;
+    Answer::ok(&shown_notes(&caller, messages))
 }
 
 /// Sends a message about a hiring.
@@ -319,15 +314,15 @@ pub async fn add_message(
     app: State,
     caller: Caller,
     Id(id): Id<HiringId>,
-    Body(new): Body<NewMessage>,
+    Body(request): Body<NewMessage>,
 ) -> Handled {
     let (hiring, _) = visible_hiring(&app, &caller, id).await?;
     let requester = Requester::Account(&caller.principal);
-    Answer::created(
-        &app.core
-            .tasks
-            .replies
-            .send_message(requester, hiring.task, new.content)
-            .await?,
-    )
+    let message = app
+        .core
+        .tasks
+        .replies
+        .send_message(requester, hiring.task, request.content)
+        .await?;
+    Answer::created(&message)
 }

@@ -1,4 +1,8 @@
-//! Tasks over REST: creating, listing and ending them, and their messages and timelines.
+//! Endpoints for tasks: creating, listing and ending them, and their messages and timelines. The
+//! submodules cover bulk actions, cleanups, events, hirings, questions and steps.
+//!
+//! Access depends on the caller's role in a task. The client is the agent that submitted the task,
+//! and the provider is the agent that runs it. Anyone with a role is a party to the task.
 
 pub mod bulk;
 pub mod cleanups;
@@ -39,7 +43,7 @@ use crate::http::answer::{Answer, Handled, Refused};
 
 pub use muster_actors::tasks::access::Role;
 
-/// The task, if the caller may see it; otherwise `not_found`.
+/// Returns the task and the caller's roles in it. Fails with `not_found` if the caller has no role.
 pub async fn visible(app: &App, caller: &Caller, id: TaskId) -> Result<(Task, Vec<Role>), Refused> {
     let task = app.core.tasks.queries.get(id).await?;
     let roles = roles(app, caller, &task).await?;
@@ -88,17 +92,18 @@ pub fn shown<'a>(caller: &Caller, task: &'a Task) -> TaskView<'a> {
     }
 }
 
-/// Hides the user id on each note, unless it is the caller's or its owner's.
-pub fn shown_notes(caller: &Caller, notes: Vec<Note>) -> Vec<Note> {
-    let own = caller
+/// Hides the sender's user id on each task message, unless that user is the caller or the caller's
+/// owner.
+pub fn shown_notes(caller: &Caller, messages: Vec<Note>) -> Vec<Note> {
+    let own_user = caller
         .principal
         .user
         .or_else(|| caller.agent.as_ref().and_then(|agent| agent.owner));
-    let shown = |note: Note| Note {
-        from_user_id: note.from_user_id.filter(|user| own == Some(*user)),
-        ..note
+    let redact = |message: Note| Note {
+        from_user_id: message.from_user_id.filter(|user| own_user == Some(*user)),
+        ..message
     };
-    notes.into_iter().map(shown).collect()
+    messages.into_iter().map(redact).collect()
 }
 
 async fn roles(app: &App, caller: &Caller, task: &Task) -> Result<Vec<Role>, Refusal> {
@@ -109,7 +114,8 @@ async fn roles(app: &App, caller: &Caller, task: &Task) -> Result<Vec<Role>, Ref
         .await
 }
 
-/// The task, if the caller has that role in it. Another role is `forbidden`, and none is `not_found`.
+/// Returns the task if the caller has the given role in it. Fails with `forbidden` if the caller
+/// has only other roles, and with `not_found` if the caller has none.
 pub async fn in_role(app: &App, caller: &Caller, id: TaskId, role: Role) -> Result<Task, Refused> {
     let (task, roles) = visible(app, caller, id).await?;
     if roles.contains(&role) {
@@ -119,15 +125,16 @@ pub async fn in_role(app: &App, caller: &Caller, id: TaskId, role: Role) -> Resu
     }
 }
 
-/// The provider on whose behalf the caller ends a task. A worker that lost its lease may still be in time.
+/// Returns the provider on whose behalf the caller ends a task. An earlier worker of the task
+/// counts too, because its result may still be accepted after its lease has expired.
 pub async fn provider_of(app: &App, caller: &Caller, id: TaskId) -> Result<AgentId, Refused> {
     let task = app.core.tasks.queries.get_without_input(id).await?;
-    let has_had_it = |agent: &AgentId| {
+    let has_claimed_task = |agent: &AgentId| {
         task.queue
             .as_ref()
             .is_some_and(|record| record.workers.contains(agent))
     };
-    if let Some(worker) = caller.principal.agent.filter(has_had_it) {
+    if let Some(worker) = caller.principal.agent.filter(has_claimed_task) {
         return Ok(worker);
     }
 
@@ -149,7 +156,7 @@ pub struct NewTask<'a> {
 }
 
 impl<'a> NewTask<'a> {
-    /// As the task's client sees it.
+    /// Builds the view for the task's client.
     pub async fn of(app: &App, created: &'a Created) -> Self {
         Self {
             queue: app.core.queues.stats.outlook(&created.task).await,
@@ -158,7 +165,8 @@ impl<'a> NewTask<'a> {
     }
 }
 
-/// Whether a request is for a child, whose key belongs to its parent and not to the caller.
+/// Returns whether the request creates a child task. The idempotency key of such a request is
+/// scoped to the parent task instead of the caller.
 pub(super) fn names_parent(body: &[u8]) -> bool {
     #[derive(Deserialize)]
     struct Child {
@@ -257,7 +265,7 @@ pub async fn list(app: State, caller: Caller, Params(params): Params<ListParams>
         cursor: params.cursor,
     }
     .request(&app)?;
-    let typed = TypedSelection {
+    let raw_selection = TypedSelection {
         tags: params.tags.as_deref(),
         error_type: params.error_type.as_deref(),
         failed_step: params.failed_step.as_deref(),
@@ -266,7 +274,7 @@ pub async fn list(app: State, caller: Caller, Params(params): Params<ListParams>
     };
 
     let mut filter = TaskFilter {
-        selection: typed.read(app.core.environment.now())?,
+        selection: raw_selection.read(app.core.environment.now())?,
         status: params.status,
         provider: params.provider_agent_id,
         client: params.client_agent_id,
@@ -278,21 +286,22 @@ pub async fn list(app: State, caller: Caller, Params(params): Params<ListParams>
         ..TaskFilter::default()
     };
 
-    let of_parent = match params.parent_task_id {
+    let parent_roles = match params.parent_task_id {
         Some(parent) => roles_if_any(&app, &caller, parent).await?,
         None => Vec::new(),
     };
 
-    // The parent's client does not see the tags of other owners' children, and must not find them
-    // out by filtering.
-    let of_parent = if filter.selection.tags.is_empty() {
-        of_parent
+    // The parent's client cannot see the tags of children that belong to other owners, and must not
+    // be able to discover those tags by filtering.
+    let parent_roles = if filter.selection.tags.is_empty() {
+        parent_roles
     } else {
         Vec::new()
     };
 
     match (caller.principal.agent, caller.principal.user) {
-        _ if !of_parent.is_empty() => {}
+        // A party to the parent task may list all of its children.
+        _ if !parent_roles.is_empty() => {}
         _ if params.descendants == Some(true) => filter = submitted_by(&caller, filter),
         (Some(agent), _) => filter.agent = Some(agent),
         (None, user) => filter.user = user,
@@ -301,13 +310,16 @@ pub async fn list(app: State, caller: Caller, Params(params): Params<ListParams>
     match (params.role, caller.principal.agent) {
         (None, _) => {}
         (Some(role), Some(agent)) => {
-            let (side, other) = match role {
+            let (role_filter, parameter_name) = match role {
                 ListRole::Provider => (&mut filter.provider, "provider_agent_id"),
                 ListRole::Client => (&mut filter.client, "client_agent_id"),
             };
-            if side.replace(agent).is_some_and(|named| named != agent) {
+            if role_filter
+                .replace(agent)
+                .is_some_and(|requested| requested != agent)
+            {
                 let message = format!(
-                    "conflicts with the agent id in `{other}`. Remove one of the two parameters"
+                    "conflicts with the agent id in `{parameter_name}`. Remove one of the two parameters"
                 );
                 return Err(Refusal::field(ErrorCode::InvalidPayload, "role", message).into());
             }
@@ -318,24 +330,19 @@ pub async fn list(app: State, caller: Caller, Params(params): Params<ListParams>
         }
     }
 
-    let page = app
-        .core
-        .tasks
-        .queries
-        .with_inputs(app.core.tasks.queries.list(filter, page).await?)
-        .await?;
+    let page = app.core.tasks.queries.list(filter, page).await?;
+    let page = app.core.tasks.queries.with_inputs(page).await?;
 
     // Serialized here, because a view borrows its task.
     Answer::page(&page, |task| {
-        if !matches!(of_parent[..], [Role::Client | Role::RootClient])
-            || is_clients(&caller, task)
-            || caller.principal.agent == Some(task.provider)
-        {
+        let is_only_parents_client = matches!(parent_roles[..], [Role::Client | Role::RootClient]);
+        let is_party = is_clients(&caller, task) || caller.principal.agent == Some(task.provider);
+        if is_party || !is_only_parents_client {
             return Json::of(&shown(&caller, task));
         }
 
-        // The parent's client is no party to its children, and learns little more than their
-        // streams tell it.
+        // The parent's client is not a party to this child. It gets only an outline, which reveals
+        // little more than the child's stream does.
         let outline = Task {
             input: Json::null(),
             input_omitted: true,
@@ -352,6 +359,8 @@ pub async fn list(app: State, caller: Caller, Params(params): Params<ListParams>
     })
 }
 
+/// Returns the caller's roles in a task. The list is empty if the task is missing or hidden from
+/// the caller.
 async fn roles_if_any(app: &App, caller: &Caller, id: TaskId) -> Result<Vec<Role>, Refusal> {
     match app
         .core
@@ -384,6 +393,7 @@ pub async fn show(app: State, caller: Caller, Id(id): Id<TaskId>) -> Handled {
     Answer::ok(&show_to(&app, &caller, id).await?)
 }
 
+/// Returns a task as the caller sees it, with its input and latest checkpoint.
 pub async fn show_to(app: &App, caller: &Caller, id: TaskId) -> Result<Json, Refused> {
     let (task, _) = visible(app, caller, id).await?;
     let tasks = &app.core.tasks;
@@ -393,6 +403,8 @@ pub async fn show_to(app: &App, caller: &Caller, id: TaskId) -> Result<Json, Ref
     } else {
         tasks.queries.checkpoint(id).await?
     };
+
+    // A worker cannot run a task whose stored data is damaged, so the task is ended here.
     if is_worker && damage::stops(&task, checkpoint.as_ref()) {
         return Err(tasks.endings.end_damaged(id).await.into());
     }
@@ -414,17 +426,17 @@ pub async fn complete(
     app: State,
     caller: Caller,
     Id(id): Id<TaskId>,
-    Body(done): Body<Completion>,
+    Body(completion): Body<Completion>,
 ) -> Handled {
     let provider = provider_of(&app, &caller, id).await?;
-    let closing = done.closing();
+    let closing = completion.closing();
     let task = app
         .core
         .tasks
         .endings
         .close(
             id,
-            done.ending(),
+            completion.ending(),
             caller.principal.agent,
             Some(provider),
             closing,
@@ -503,13 +515,13 @@ pub async fn answer(
     Id(id): Id<TaskId>,
     Body(request): Body<AnswersRequest>,
 ) -> Handled {
-    Answer::ok(
-        &app.core
-            .tasks
-            .replies
-            .answer(party.requester(), id, request)
-            .await?,
-    )
+    let open_questions = app
+        .core
+        .tasks
+        .replies
+        .answer(party.requester(), id, request)
+        .await?;
+    Answer::ok(&open_questions)
 }
 
 /// The new provider of a task.
@@ -547,13 +559,14 @@ pub async fn reassign(
     responses((status = 200, body = Envelope<Vec<TimelineEntry>>), Refusals))]
 pub async fn timeline(app: State, caller: Caller, Id(id): Id<TaskId>) -> Handled {
     let (_, roles) = visible(&app, &caller, id).await?;
-    Answer::ok(
-        &app.core
-            .tasks
-            .access
-            .timeline_for(id, &roles, Inspector::of(&caller.principal))
-            .await?,
-    )
+    let inspector = Inspector::of(&caller.principal);
+    let timeline = app
+        .core
+        .tasks
+        .access
+        .timeline_for(id, &roles, inspector)
+        .await?;
+    Answer::ok(&timeline)
 }
 
 /// Which messages about a task.
@@ -576,19 +589,19 @@ pub async fn list_messages(
 ) -> Handled {
     let tasks = &app.core.tasks;
     tasks.access.as_party(party.requester(), id).await?;
-    let notes = if params.steering == Some(true) {
+    let messages = if params.steering == Some(true) {
         tasks.notes.steering(id).await?
     } else {
         tasks.notes.list(id).await?
     };
 
     Answer::ok(&match party {
-        Party::Account(caller) => shown_notes(&caller, notes),
-        Party::EndUser(_) => notes
+        Party::Account(caller) => shown_notes(&caller, messages),
+        Party::EndUser(_) => messages
             .into_iter()
-            .map(|note| Note {
+            .map(|message| Note {
                 from_user_id: None,
-                ..note
+                ..message
             })
             .collect(),
     })
@@ -613,17 +626,17 @@ pub async fn add_message(
     app: State,
     party: Party,
     Id(id): Id<TaskId>,
-    Body(new): Body<NewMessage>,
+    Body(request): Body<NewMessage>,
 ) -> Handled {
-    party
-        .end_user()
-        .map(|user| app.core.conversations.take_rate(user))
-        .transpose()?;
-    Answer::created(
-        &app.core
-            .tasks
-            .replies
-            .send_message(party.requester(), id, new.content)
-            .await?,
-    )
+    if let Some(user) = party.end_user() {
+        app.core.conversations.take_rate(user)?;
+    }
+
+    let message = app
+        .core
+        .tasks
+        .replies
+        .send_message(party.requester(), id, request.content)
+        .await?;
+    Answer::created(&message)
 }

@@ -1,4 +1,5 @@
-//! The open questions that wait for an owner's staff.
+//! The endpoint that lists the open questions with `to: "owner"`. A task addresses such a question
+//! to the staff who run the product, instead of to its client or end user.
 
 use muster_actors::ports::store::{Page, TaskFilter};
 use muster_protocol::base::json::Json;
@@ -49,7 +50,7 @@ pub async fn list_staff_questions(
         cursor: params.cursor,
     }
     .request(&app)?;
-    let typed = TypedSelection {
+    let raw_selection = TypedSelection {
         tags: params.tags.as_deref(),
         created_after: params.created_after.as_deref(),
         created_before: params.created_before.as_deref(),
@@ -57,7 +58,7 @@ pub async fn list_staff_questions(
     };
 
     let filter = TaskFilter {
-        selection: typed.read(app.core.environment.now())?,
+        selection: raw_selection.read(app.core.environment.now())?,
         capability: params.capability,
         external_client: params.external_client,
         asks_owner: true,
@@ -71,12 +72,11 @@ pub async fn list_staff_questions(
         .list(submitted_by(&caller, filter), page)
         .await?;
 
-    Answer::page(
-        &Page {
-            items: items.iter().flat_map(StaffQuestion::all_of).collect(),
-            total,
-            next,
-        },
-        Json::of,
-    )
+    let questions = items.iter().flat_map(StaffQuestion::all_of).collect();
+    let page = Page {
+        items: questions,
+        total,
+        next,
+    };
+    Answer::page(&page, Json::of)
 }

@@ -1,5 +1,6 @@
-//! A task's steps over REST: their list, their results, the handler's log, and what a worker needs
-//! to continue.
+//! Endpoints for a task's steps. A step is a piece of the handler's work whose result is recorded,
+//! so that it is not repeated when the handler runs again (a replay). The endpoints serve the
+//! steps, the handler's log, and the data that a worker needs to continue a parked (waiting) task.
 
 use muster_actors::ports::store::{Page, StepSelection};
 use muster_actors::tasks::access::{Inspector, Requester};
@@ -21,7 +22,8 @@ use crate::http::answer::{Answer, Handled, Refused};
 use crate::rest::common::extract::{Body, Id, PageParams, Pair, Params, State};
 use crate::rest::common::views::{Envelope, Refusals};
 
-/// A task is for its parties, and for the side of the worker that has parked it.
+/// Checks that the caller is a party to the task, or acts for the task's last worker. A parked task
+/// has no current worker, so its last worker would otherwise lose access.
 async fn check_visible(app: &App, caller: &Caller, task: &Task) -> Result<(), Refused> {
     let tasks = &app.core.tasks;
     let is_party = !tasks
@@ -41,6 +43,7 @@ async fn check_visible(app: &App, caller: &Caller, task: &Task) -> Result<(), Re
     Err(ErrorCode::NotFound.into())
 }
 
+/// Returns the task without its input, if the caller may see its steps.
 pub(crate) async fn visible(app: &App, caller: &Caller, id: TaskId) -> Result<Task, Refused> {
     let task = app.core.tasks.queries.get_without_input(id).await?;
     check_visible(app, caller, &task).await.map(|()| task)
@@ -57,18 +60,17 @@ pub async fn page_of(
     let number = request.after.map_or(0, |cursor| {
         u32::try_from(u128::from_be_bytes(cursor)).unwrap_or(u32::MAX)
     });
+
+    // One extra step shows where the next page begins.
+    let selection = StepSelection::From {
+        number,
+        limit: request.limit + 1,
+    };
     let (mut items, total) = app
         .core
         .tasks
         .steps
-        .list(
-            task,
-            StepSelection::From {
-                number,
-                limit: request.limit + 1,
-            },
-            inspector,
-        )
+        .list(task, selection, inspector)
         .await?;
 
     let next = items
@@ -88,10 +90,8 @@ pub async fn list_steps(
     Params(params): Params<PageParams>,
 ) -> Handled {
     let task = visible(&app, &caller, id).await?;
-    Answer::page(
-        &page_of(&app, &task, &params, Inspector::of(&caller.principal)).await?,
-        Json::of,
-    )
+    let page = page_of(&app, &task, &params, Inspector::of(&caller.principal)).await?;
+    Answer::page(&page, Json::of)
 }
 
 /// Returns one step.
@@ -102,13 +102,9 @@ pub async fn list_steps(
     responses((status = 200, body = Envelope<StepDetail>), Refusals))]
 pub async fn show_step(app: State, caller: Caller, Pair(id, number): Pair<TaskId, u32>) -> Handled {
     let task = visible(&app, &caller, id).await?;
-    Answer::ok(
-        &app.core
-            .tasks
-            .steps
-            .get(&task, number, Inspector::of(&caller.principal))
-            .await?,
-    )
+    let inspector = Inspector::of(&caller.principal);
+    let step = app.core.tasks.steps.get(&task, number, inspector).await?;
+    Answer::ok(&step)
 }
 
 /// Returns the handler's log, oldest line first.
@@ -118,13 +114,9 @@ pub async fn show_step(app: State, caller: Caller, Pair(id, number): Pair<TaskId
     responses((status = 200, body = Envelope<Vec<LogLine>>), Refusals))]
 pub async fn logs(app: State, caller: Caller, Id(id): Id<TaskId>) -> Handled {
     visible(&app, &caller, id).await?;
-    Answer::ok(
-        &app.core
-            .tasks
-            .steps
-            .log_lines(id, None, Inspector::of(&caller.principal))
-            .await?,
-    )
+    let inspector = Inspector::of(&caller.principal);
+    let lines = app.core.tasks.steps.log_lines(id, None, inspector).await?;
+    Answer::ok(&lines)
 }
 
 /// Which records.
@@ -156,13 +148,13 @@ pub async fn records(
 
     let from = params.from.unwrap_or(0);
     let only_waiting = params.waiting == Some(true);
-    Answer::ok(
-        &app.core
-            .tasks
-            .steps
-            .records(&task, caller.acting()?.id, from, only_waiting)
-            .await?,
-    )
+    let page = app
+        .core
+        .tasks
+        .steps
+        .records(&task, caller.acting()?.id, from, only_waiting)
+        .await?;
+    Answer::ok(&page)
 }
 
 /// Lists the children that cannot start yet.
@@ -174,13 +166,13 @@ pub async fn records(
 pub async fn queued_children(app: State, caller: Caller, Id(id): Id<TaskId>) -> Handled {
     let task = app.core.tasks.queries.get_without_input(id).await?;
     check_visible(&app, &caller, &task).await?;
-    Answer::ok(
-        &app.core
-            .tasks
-            .steps
-            .queued_children(&task, caller.acting()?.id)
-            .await?,
-    )
+    let children = app
+        .core
+        .tasks
+        .steps
+        .queued_children(&task, caller.acting()?.id)
+        .await?;
+    Answer::ok(&children)
 }
 
 /// A task that waits to be continued.
@@ -221,13 +213,13 @@ pub async fn list_parked(
 #[utoipa::path(get, path = "/api/v1/tasks/{id}/replay", params(("id" = TaskId, Path, description = "The task.")),
     responses((status = 200, body = Envelope<Assignment<'static>>), Refusals))]
 pub async fn replay(app: State, caller: Caller, Id(id): Id<TaskId>) -> Handled {
-    Answer::ok(
-        &app.core
-            .tasks
-            .assignments
-            .replay(id, caller.acting()?.id)
-            .await?,
-    )
+    let assignment = app
+        .core
+        .tasks
+        .assignments
+        .replay(id, caller.acting()?.id)
+        .await?;
+    Answer::ok(&assignment)
 }
 
 /// Creates up to 100 children of a task that the caller is working on.
@@ -242,11 +234,11 @@ pub async fn create_children(
     Id(id): Id<TaskId>,
     Body(request): Body<ChildrenRequest>,
 ) -> Handled {
-    Answer::ok(
-        &app.core
-            .tasks
-            .children
-            .create_many(caller.acting()?, id, request)
-            .await?,
-    )
+    let children = app
+        .core
+        .tasks
+        .children
+        .create_many(caller.acting()?, id, request)
+        .await?;
+    Answer::ok(&children)
 }

@@ -1,4 +1,5 @@
-//! What tasks have used: a worker's reports, their sums, and a task's budget.
+//! Endpoints for the usage of tasks, such as tokens or cost. A worker reports its task's usage, and
+//! a client reads totals or changes a task's budget.
 
 use muster_actors::tasks::access::Requester;
 use muster_protocol::base::ids::TaskId;
@@ -35,26 +36,23 @@ pub async fn report_usage(
     } else {
         None
     };
-    Answer::ok(
-        &Box::pin(
-            app.core
-                .usage
-                .report(worker.acting_agent()?, owner, id, report),
-        )
-        .await?,
+
+    let result = Box::pin(
+        app.core
+            .usage
+            .report(worker.acting_agent()?, owner, id, report),
     )
+    .await?;
+    Answer::ok(&result)
 }
 
 /// Returns the usage of a task, its steps and its descendants.
 #[utoipa::path(get, path = "/api/v1/tasks/{id}/usage", params(("id" = TaskId, Path, description = "The task.")),
     responses((status = 200, body = Envelope<TaskUsage>), Refusals))]
 pub async fn show_task_usage(app: State, caller: Caller, Id(id): Id<TaskId>) -> Handled {
-    Answer::ok(
-        &app.core
-            .usage
-            .of_task(&visible(&app, &caller, id).await?)
-            .await?,
-    )
+    let task = visible(&app, &caller, id).await?;
+    let usage = app.core.usage.of_task(&task).await?;
+    Answer::ok(&usage)
 }
 
 /// Changes the budget of an open task.
@@ -100,25 +98,28 @@ pub async fn sums_for(
     caller: &Caller,
     params: &UsageParams,
 ) -> Result<Vec<UsageSum>, Refused> {
-    let filled = |text: &Option<String>| text.clone().filter(|text| !text.trim().is_empty());
-    let per = filled(&params.per);
-    let since = filled(&params.since).unwrap_or("30d".into());
-    per.iter()
-        .try_for_each(|per| tags::check_name(per, "per"))?;
-    let typed = TypedSelection {
+    let non_blank = |text: &Option<String>| text.clone().filter(|text| !text.trim().is_empty());
+    let per = non_blank(&params.per);
+    let since = non_blank(&params.since).unwrap_or("30d".into());
+    if let Some(per) = &per {
+        tags::check_name(per, "per")?;
+    }
+
+    let raw_selection = TypedSelection {
         tags: params.tags.as_deref(),
         created_after: Some(&since),
         created_before: params.before.as_deref(),
         ..TypedSelection::default()
     };
 
-    let selection = typed.read(app.core.environment.now()).map_err(|refusal| {
-        match refusal.field.as_deref() {
-            Some("created_after") => refusal.named("since"),
-            Some("created_before") => refusal.named("before"),
-            _ => refusal,
-        }
-    })?;
+    let selection =
+        raw_selection
+            .read(app.core.environment.now())
+            .map_err(|refusal| match refusal.field.as_deref() {
+                Some("created_after") => refusal.named("since"),
+                Some("created_before") => refusal.named("before"),
+                _ => refusal,
+            })?;
 
     let user = caller
         .principal
@@ -127,18 +128,13 @@ pub async fn sums_for(
     let owner = user
         .map(|user| *user.as_bytes())
         .or(caller.principal.agent.map(|agent| *agent.as_bytes()));
-    Ok(app
-        .core
-        .usage
-        .sums(
-            owner,
-            UsageQuery {
-                selection,
-                per,
-                every: params.every,
-            },
-        )
-        .await?)
+
+    let query = UsageQuery {
+        selection,
+        per,
+        every: params.every,
+    };
+    Ok(app.core.usage.sums(owner, query).await?)
 }
 
 /// Returns usage totals for the tasks of the caller's owner.
