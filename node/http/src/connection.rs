@@ -1,4 +1,5 @@
-//! Serves HTTP/1.1, or HTTP/2 where TLS negotiated it, within the bounds of `limits`.
+//! Serves one connection with HTTP/1.1, or with HTTP/2 if TLS has negotiated it, and applies the
+//! configured limits.
 //!
 //! A half-closed connection counts as a disconnect (RFC 9112 leaves this to the server). Otherwise
 //! every event stream whose reader has left would stay open.
@@ -28,15 +29,15 @@ use crate::{empty, http2};
 /// connection for them.
 pub const HTTP2: &[u8] = b"h2";
 
-/// Answers the requests of one connection.
+/// Handles the requests of one connection.
 pub trait Handler: Send + Sync {
     fn limits(&self) -> &Limits;
 
-    /// `cut` aborts the connection, or in HTTP/2 only this request.
+    /// Handles a request. `abort` aborts the connection or, with HTTP/2, only this request.
     fn answer(
         self: Arc<Self>,
         request: Request<Incoming>,
-        cut: Arc<ConnectionAbort>,
+        abort: Arc<ConnectionAbort>,
     ) -> ResponseFuture;
 
     fn note_failed_handshake(&self) {}
@@ -44,7 +45,7 @@ pub trait Handler: Send + Sync {
 
 pub type ResponseFuture = BoxFuture<'static, Result<Response<Body>, Unanswered>>;
 
-/// Closes the connection without a response, as if nothing were listening.
+/// An error that closes the connection without a response, as if no server were listening.
 #[derive(Debug, thiserror::Error)]
 #[error("the request was not answered")]
 pub struct Unanswered;
@@ -52,7 +53,7 @@ pub struct Unanswered;
 pub struct Connection {
     pub handler: Arc<dyn Handler>,
     pub cut: Arc<ConnectionAbort>,
-    /// Lets the connection finish its requests, and then closes it.
+    /// Cancelling this token closes the connection once its current requests have finished.
     pub stop: CancellationToken,
 }
 
@@ -79,44 +80,43 @@ impl Connection {
         }
     }
 
-    /// Also returns the activity tracker that the stream shares with its requests.
+    /// Adds the write timeout to a stream. Also returns the activity tracker that the stream shares
+    /// with its requests.
     fn with_write_timeout<S>(
         &self,
         stream: S,
     ) -> (TokioIo<WriteTimeoutStream<S>>, Arc<ConnectionActivity>) {
         let timeout = Duration::from_millis(self.handler.limits().reader_stall_timeout_ms);
         let activity = Arc::<ConnectionActivity>::default();
-        (
-            TokioIo::new(WriteTimeoutStream::new(
-                stream,
-                timeout,
-                self.cut.clone(),
-                activity.clone(),
-            )),
-            activity,
-        )
+        let stream = WriteTimeoutStream::new(stream, timeout, self.cut.clone(), activity.clone());
+        (TokioIo::new(stream), activity)
     }
 
     fn http1(self, stream: impl Duplex + 'static) -> BoxFuture<'static, ()> {
         let (stream, activity) = self.with_write_timeout(stream);
-        let Self { handler, cut, stop } = self;
+        let Self {
+            handler,
+            cut: abort,
+            stop,
+        } = self;
         let limits = handler.limits();
         let read_timeout = ReadTimeout::new(activity.clone(), limits, true);
         let mut builder = http1::Builder::new();
 
-        // hyper's header timeout would include the idle time between requests.
+        // hyper's own header timeout is disabled, because it would include the idle time between
+        // requests.
         builder
             .header_read_timeout(None)
             .max_headers(limits.http_headers_max)
             .max_buf_size(limits.http_head_bytes_max);
-        let connection_cut = cut.clone();
+        let connection_abort = abort.clone();
         let service = service_fn(move |request: Request<Incoming>| {
-            let in_work = activity.begin(!request.body().is_end_stream());
-            let answered = handler.clone().answer(request, connection_cut.clone());
+            let in_flight = activity.begin(!request.body().is_end_stream());
+            let response = handler.clone().answer(request, connection_abort.clone());
             async move {
-                answered
+                response
                     .await
-                    .map(|response| response.map(|body| in_work.until_sent(body)))
+                    .map(|response| response.map(|body| in_flight.until_sent(body)))
             }
         });
 
@@ -124,7 +124,7 @@ impl Connection {
         drive(
             connection,
             |connection| connection.graceful_shutdown(),
-            cut,
+            abort,
             stop,
             read_timeout,
         )
@@ -132,21 +132,25 @@ impl Connection {
 
     fn http2(self, stream: impl Duplex + 'static) -> BoxFuture<'static, ()> {
         let (stream, activity) = self.with_write_timeout(stream);
-        let Self { handler, cut, stop } = self;
+        let Self {
+            handler,
+            cut: abort,
+            stop,
+        } = self;
         let limits = handler.limits();
         let read_timeout = ReadTimeout::new(activity.clone(), limits, false);
         let tasks = http2::Tasks::new(limits);
         let builder = http2::builder(limits, tasks.clone());
-        let connection_cut = cut.clone();
+        let connection_abort = abort.clone();
         let service = service_fn(move |request: Request<Incoming>| {
             let handler = handler.clone();
-            let in_work = activity.begin(!request.body().is_end_stream());
+            let in_flight = activity.begin(!request.body().is_end_stream());
             let is_head = request.method() == Method::HEAD;
-            let cut = Arc::new(connection_cut.for_one_request());
-            let answering = tasks.announce(cut.clone());
+            let abort = Arc::new(connection_abort.for_one_request());
+            let pacer = tasks.announce(abort.clone());
             async move {
                 let response = match http2::received(request, handler.limits()) {
-                    Ok(request) => handler.answer(request, cut).await?,
+                    Ok(request) => handler.answer(request, abort).await?,
                     Err(status) => empty(status),
                 };
                 let response = if is_head {
@@ -154,9 +158,7 @@ impl Connection {
                 } else {
                     response
                 };
-                Ok::<_, Unanswered>(
-                    response.map(|body| in_work.until_sent(answering.portions(body))),
-                )
+                Ok::<_, Unanswered>(response.map(|body| in_flight.until_sent(pacer.portions(body))))
             }
         });
 
@@ -164,7 +166,7 @@ impl Connection {
         drive(
             connection,
             |connection| connection.graceful_shutdown(),
-            cut,
+            abort,
             stop,
             read_timeout,
         )
@@ -174,12 +176,12 @@ impl Connection {
 /// Timeout for the graceful shutdown of an idle connection.
 const CLOSING: Duration = Duration::from_secs(10);
 
-/// Runs a connection until it closes, times out or is aborted. Connection errors are ignored: they
-/// come from the peer, and failed requests have already been answered.
+/// Runs a connection until it closes, times out or is aborted. Connection errors are ignored,
+/// because the client causes them, and failed requests have already received a response.
 fn drive<C: Future<Output: Send> + Send + 'static>(
     connection: C,
-    close: fn(Pin<&mut C>),
-    cut: Arc<ConnectionAbort>,
+    shut_down_gracefully: fn(Pin<&mut C>),
+    abort: Arc<ConnectionAbort>,
     stop: CancellationToken,
     read_timeout: ReadTimeout,
 ) -> BoxFuture<'static, ()> {
@@ -189,18 +191,18 @@ fn drive<C: Future<Output: Send> + Send + 'static>(
             // Poll I/O first, because the read timeout depends on its activity.
             biased;
             _ended = connection.as_mut() => return,
-            () = cut.done() => return,
-            still = read_timeout => match still {
+            () = abort.done() => return,
+            kind = read_timeout => match kind {
                 TimeoutKind::Head => return,
                 TimeoutKind::Idle => true,
             },
             () = stop.cancelled() => false,
         };
 
-        close(connection.as_mut());
+        shut_down_gracefully(connection.as_mut());
         tokio::select! {
             _ended = connection => {}
-            () = cut.done() => {}
+            () = abort.done() => {}
             () = tokio::time::sleep(CLOSING), if is_idle => {}
         }
     })

@@ -123,7 +123,6 @@ struct Inner {
     since_ms: AtomicU64,
     heard_at_ms: AtomicU64,
     problem: Mutex<String>,
-    /// The number of rejected messages since the last log line, and the time of that line.
     unlogged_rejections: Mutex<UnloggedRejections>,
     stop: CancellationToken,
     tasks: TaskTracker,
