@@ -14,13 +14,14 @@ pub struct Networks(Vec<IpNet>);
 impl Networks {
     /// Reads `10.0.0.0/8`, `::1/128`, or a bare address.
     pub fn parse(texts: &[String]) -> Result<Self, String> {
-        let one = |text: &String| {
+        let parse_network = |text: &String| {
             text.parse()
                 .ok()
                 .or_else(|| text.parse::<IpAddr>().ok().map(IpNet::from))
         };
         let networks = texts.iter().map(|text| {
-            one(text).ok_or_else(|| format!("{text:?} is not a network address such as 10.0.0.0/8"))
+            parse_network(text)
+                .ok_or_else(|| format!("{text:?} is not a network address such as 10.0.0.0/8"))
         });
         networks.collect::<Result<_, _>>().map(Self)
     }
@@ -56,7 +57,8 @@ pub fn client_address(peer: IpAddr, headers: &HeaderMap, trusted: &Networks) -> 
     let hops: Vec<&str> = forwarded.flat_map(|value| value.split(',')).collect();
     let mut client = peer;
 
-    // Nearest hop first: anything left of an untrusted or malformed hop may be forged.
+    // The nearest hop is checked first, because everything to the left of an untrusted or malformed
+    // hop may be forged.
     for hop in hops.into_iter().rev() {
         let Some(address) = hop_address(hop.trim()) else {
             break;
@@ -70,20 +72,20 @@ pub fn client_address(peer: IpAddr, headers: &HeaderMap, trusted: &Networks) -> 
     client
 }
 
-/// An address as proxies write it: alone, or with a port.
+/// Parses an address from `X-Forwarded-For`, with or without a port.
 fn hop_address(hop: &str) -> Option<IpAddr> {
-    let alone = hop
+    let without_brackets = hop
         .strip_prefix('[')
         .and_then(|rest| rest.strip_suffix(']'))
         .unwrap_or(hop);
-    let address = alone
+    let address = without_brackets
         .parse()
         .ok()
         .or_else(|| hop.parse::<SocketAddr>().ok().map(|socket| socket.ip()))?;
     Some(address.to_canonical())
 }
 
-/// Starts of the names of headers that proxies, tunnels and CDNs add.
+/// Prefixes of the header names that proxies, tunnels and CDNs add.
 const PROXY_HEADERS: [&str; 16] = [
     "forwarded",
     "x-forwarded",
@@ -103,15 +105,15 @@ const PROXY_HEADERS: [&str; 16] = [
     "ngrok-",
 ];
 
-/// Whether a request comes from this machine. A proxy on it makes remote clients appear on
-/// loopback, so any sign of one counts against that: its headers, or a `Host` that is no local
-/// name.
+/// Whether a request comes from this machine. A local proxy makes remote clients appear to come
+/// from loopback. The request is therefore not local if it has proxy headers, or if its `Host` is
+/// not a local name.
 #[must_use]
-pub fn is_local(from: IpAddr, headers: &HeaderMap) -> bool {
+pub fn is_local(client_ip: IpAddr, headers: &HeaderMap) -> bool {
     let is_proxied = headers.keys().any(|name| {
         PROXY_HEADERS
             .iter()
-            .any(|start| name.as_str().starts_with(start))
+            .any(|prefix| name.as_str().starts_with(prefix))
     });
     let authority = headers
         .get(http::header::HOST)
@@ -122,11 +124,13 @@ pub fn is_local(from: IpAddr, headers: &HeaderMap) -> bool {
             .trim_matches(['[', ']'])
             .trim_end_matches('.')
             .to_ascii_lowercase();
-        let is_own =
+        let is_local_address =
             |address: IpAddr| address.to_canonical().is_loopback() || address.is_unspecified();
-        host == "localhost" || host.ends_with(".localhost") || host.parse().is_ok_and(is_own)
+        host == "localhost"
+            || host.ends_with(".localhost")
+            || host.parse().is_ok_and(is_local_address)
     });
-    from.to_canonical().is_loopback() && is_local_name && !is_proxied
+    client_ip.to_canonical().is_loopback() && is_local_name && !is_proxied
 }
 
 #[cfg(test)]

@@ -1,5 +1,6 @@
-//! Gives each tenant a share of the node's requests, its store and its memory. A tenant at the end
-//! of its share waits for its own earlier requests, and so slows nobody else.
+//! Divides the node's request slots, store access and memory fairly among tenants. A tenant is one
+//! user with all of their agents, or one IP address for anonymous clients. A tenant that has used
+//! up its quota waits for its own earlier requests, and so does not slow down other tenants.
 
 use std::collections::HashMap;
 use std::sync::{Arc, OnceLock};
@@ -15,26 +16,27 @@ use muster_protocol::limit;
 use muster_protocol::limits::{Limit, Limits, Tenant};
 use parking_lot::Mutex;
 
-/// Largest body, message or answer that needs no share of memory.
+/// The largest request body, message or response that needs no memory permit.
 pub const SMALL_BYTES: usize = 64 * 1024;
-/// A tenant's requests that read at once. Each may load a large task.
+/// How many read requests of one tenant may use the store at once. Each may load a large task.
 const READS_PER_TENANT: usize = 16;
-/// A tenant's requests that write at once: enough to share a commit well, and few enough to keep
-/// the store's queue short.
+/// How many write requests of one tenant may use the store at once. This is enough to group them
+/// into shared commits, and few enough to keep the store's queue short.
 const WRITES_PER_TENANT: usize = 64;
-/// A body counts as one more write for each so many bytes.
+/// A request counts as one additional write for each multiple of this size in its body.
 const BYTES_PER_WRITE: usize = 256 * 1024;
-/// Above this, a tenant's writes run one at a time, since each keeps the store from all others.
+/// A tenant's writes above this size run one at a time, because each blocks the store for all other
+/// tenants.
 const LARGE_WRITE_BYTES: usize = 1024 * 1024;
-/// While other tenants are active, a large write first pauses a millisecond for each so many bytes,
-/// and they go ahead.
+/// While other tenants are active, a large write first pauses for one millisecond per this many
+/// bytes, so that their requests go first.
 const BYTES_PER_PAUSE_MS: usize = 40 * 1024;
 /// How long a tenant counts as active after it took a permit.
 const ACTIVE_MS: u64 = 5_000;
-/// How long a request waits for room while none of its tenant's earlier requests gets any.
+/// How long a request waits for a permit while none of its tenant's earlier requests gets one.
 const WAIT: Duration = Duration::from_secs(30);
 
-/// A pool, and the setting that sizes it.
+/// A pool of permits that is divided among tenants, and the limit that sets its size.
 pub struct Pool {
     shares: Shares<Tenant>,
     limit: Limit,
@@ -48,8 +50,10 @@ impl Pool {
         }
     }
 
+    /// Takes permits, waiting for the tenant's earlier requests if necessary.
+    ///
     /// # Errors
-    /// `overloaded`: the whole pool is in use, or the tenant's share stays full.
+    /// Fails with `overloaded` if the whole pool is in use, or if the tenant's quota stays full.
     pub async fn take(&self, tenant: Tenant, amount: usize) -> Result<Share<Tenant>, Refusal> {
         let wait = if self.shares.is_full() {
             Duration::ZERO
@@ -60,7 +64,7 @@ impl Pool {
         taken.ok_or_else(|| self.limit.refusal(ErrorCode::Overloaded))
     }
 
-    /// For a caller that may wait without end.
+    /// Returns the underlying semaphore, for callers that wait without a timeout.
     #[must_use]
     pub fn shares(&self) -> Shares<Tenant> {
         self.shares.clone()
@@ -69,20 +73,22 @@ impl Pool {
 
 pub struct Admission {
     pub requests: Pool,
-    /// Bodies that are being read.
+    /// The number of large bodies that are being read.
     pub large_bodies: Pool,
     /// Bytes of large bodies and socket messages, until they are handled.
     pub large_bytes: Pool,
-    /// Apart from `large_bytes`, or answers would wait for requests that wait for them.
+    /// Bytes of large responses. This pool is separate from `large_bytes`, because requests and
+    /// responses could otherwise deadlock on each other's permits.
     answer_bytes: Shares<Tenant>,
-    /// Bytes of the output that doors hold for their open streams.
+    /// Bytes of task output that the protocol endpoints (OpenAI, A2A and so on) buffer for their
+    /// open streams.
     pub followed_bytes: Shares<Tenant>,
     reads: Shares<Tenant>,
     writes: Shares<Tenant>,
     large_writes: Shares<Tenant>,
     /// How many requests and event streams each end user has.
     end_user_requests: Arc<Mutex<HashMap<Tenant, usize>>>,
-    /// The last two tenants that took a permit, the latest first, and when.
+    /// The last two tenants that took a store permit, most recent first, each with the time.
     latest: Mutex<[Option<(Tenant, u64)>; 2]>,
 }
 
@@ -102,11 +108,11 @@ impl EndUserRequest {
         if response.body().size_hint().exact().is_some() {
             return response;
         }
-        let hold = move |frame| {
-            let _counted = &self;
+        let keep_permit = move |frame| {
+            let _permit = &self;
             frame
         };
-        response.map(|body| Body::new(body.map_frame(hold)))
+        response.map(|body| Body::new(body.map_frame(keep_permit)))
     }
 }
 
@@ -114,22 +120,24 @@ impl Drop for EndUserRequest {
     fn drop(&mut self) {
         let mut counts = self.counts.lock();
         let left = counts.remove(&self.end_user).unwrap_or(1) - 1;
-        counts.extend((left > 0).then_some((self.end_user, left)));
+        if left > 0 {
+            counts.insert(self.end_user, left);
+        }
     }
 }
 
-/// The share of one answer, once it is known to need one.
+/// The memory permit of one response. It is empty unless the response is large.
 #[derive(Clone, Default)]
 pub struct AnswerShare(Arc<OnceLock<Share<Tenant>>>);
 
 impl AnswerShare {
-    /// Keeps the share until the client has taken these bytes.
+    /// Holds the permit until these bytes have been sent to the client.
     #[must_use]
     pub fn hold(self, bytes: Bytes) -> Bytes {
         Bytes::from_owner(SharedBytes(bytes, self))
     }
 
-    /// Keeps the share until the client has taken the response.
+    /// Holds the permit until the response has been sent to the client.
     #[must_use]
     pub fn attach(self, response: Response<Body>) -> Response<Body> {
         if self.0.get().is_none() && response.body().size_hint().exact().is_some() {
@@ -168,8 +176,8 @@ impl Admission {
         }
     }
 
-    /// Counts a request of an end user. One that is beyond their limit does not wait, since waiting
-    /// holds a connection.
+    /// Counts a request of an end user. A request over the user's limit is rejected instead of
+    /// queued, because waiting would occupy a connection.
     pub fn end_user_request(
         &self,
         end_user: Tenant,
@@ -195,7 +203,7 @@ impl Admission {
         written_bytes: Option<usize>,
         now_ms: u64,
     ) -> Result<StorePermit, Refusal> {
-        let has_neighbour = self.note_active(tenant, now_ms);
+        let is_other_tenant_active = self.note_active(tenant, now_ms);
         let (permits, weight, pause_ms) = match written_bytes {
             None => (&self.reads, 1, 0),
             Some(bytes) if bytes > LARGE_WRITE_BYTES => {
@@ -204,7 +212,7 @@ impl Admission {
             Some(bytes) => (&self.writes, 1 + bytes / BYTES_PER_WRITE, 0),
         };
 
-        let late = || {
+        let overloaded = || {
             Refusal::saying(
                 ErrorCode::Overloaded,
                 "too many requests from your account and its agents are still running. Retry later",
@@ -213,15 +221,15 @@ impl Admission {
         let permit = permits
             .take_unless_stuck(tenant, weight, WAIT)
             .await
-            .ok_or_else(late)?;
+            .ok_or_else(overloaded)?;
 
-        if has_neighbour && pause_ms > 0 {
+        if is_other_tenant_active && pause_ms > 0 {
             tokio::time::sleep(Duration::from_millis(pause_ms as u64)).await;
         }
         Ok(permit)
     }
 
-    /// Returns whether another tenant is active too.
+    /// Records that the tenant is active, and returns whether another tenant is active too.
     fn note_active(&self, tenant: Tenant, now_ms: u64) -> bool {
         let mut latest = self.latest.lock();
         let other = latest
@@ -233,14 +241,15 @@ impl Admission {
         other.is_some_and(|(_, at_ms)| now_ms.saturating_sub(at_ms) < ACTIVE_MS)
     }
 
-    /// Waits until the tenant has room for an answer that is not yet a response.
-    pub async fn reserve_answer(&self, tenant: Tenant, bytes: usize, share: &AnswerShare) {
+    /// Waits until the tenant's quota has memory for a response of this size, and stores the
+    /// reservation in `permit`.
+    pub async fn reserve_answer(&self, tenant: Tenant, bytes: usize, permit: &AnswerShare) {
         if bytes > SMALL_BYTES {
-            let _once = share.0.set(self.answer_bytes.take(tenant, bytes).await);
+            let _ = permit.0.set(self.answer_bytes.take(tenant, bytes).await);
         }
     }
 
-    /// Counts a large answer against its tenant until the client has taken it.
+    /// Counts a large response against its tenant's memory quota until it has been sent.
     pub async fn answer(&self, tenant: Tenant, response: Response<Body>) -> Response<Body> {
         let Some(bytes) = response
             .body()
@@ -251,16 +260,16 @@ impl Admission {
             return response;
         };
 
-        let share = AnswerShare::default();
-        self.reserve_answer(tenant, bytes as usize, &share).await;
+        let permit = AnswerShare::default();
+        self.reserve_answer(tenant, bytes as usize, &permit).await;
         let (head, body) = response.into_parts();
 
-        // The body is in memory; reading it cannot fail.
+        // The body is already in memory, so reading it cannot fail.
         let body = body
             .collect()
             .await
             .map(http_body_util::Collected::to_bytes)
             .unwrap_or_default();
-        Response::from_parts(head, Body::from(share.hold(body)))
+        Response::from_parts(head, Body::from(permit.hold(body)))
     }
 }

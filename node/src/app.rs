@@ -1,4 +1,4 @@
-//! State shared by all request handlers: the core, the configuration, authentication and
+//! State shared by all request handlers: the services, the configuration, authentication and
 //! per-address limits.
 
 use std::net::IpAddr;
@@ -43,7 +43,7 @@ pub struct App {
     pub admin: Arc<Admin>,
     pub erasure: Arc<Erasure>,
     pub config: Config,
-    /// The links to other nodes, if this is one of several.
+    /// The links to the other nodes, if this node is part of a cluster.
     pub nodes: Option<Arc<Nodes>>,
     pub auth: Authenticator,
     pub end_users: EndUserAuthenticator,
@@ -56,7 +56,7 @@ pub struct App {
     pub admission: Admission,
     pub websockets: Loops,
     pub longpolls: Arc<LongPolls>,
-    /// Cancelled when event streams and MCP sessions are to end.
+    /// Cancelled during shutdown, to end event streams and MCP sessions.
     pub closing: CancellationToken,
     /// Requests that are being handled.
     pub handlers: TaskTracker,
@@ -118,15 +118,15 @@ impl App {
 
     /// Applies the per-address connection rate limit.
     #[must_use]
-    pub fn may_connect(&self, from: IpAddr) -> bool {
-        self.within(&self.connect_buckets, from).is_ok()
+    pub fn may_connect(&self, client_ip: IpAddr) -> bool {
+        self.within(&self.connect_buckets, client_ip).is_ok()
     }
 
     /// Refunds the rate token of a connection that failed authentication, so that clients retrying
     /// with an old key do not starve others behind the same address. Refunds have their own rate
     /// limit.
-    pub fn refund_connection(&self, from: IpAddr) {
-        let key = limit_key(from);
+    pub fn refund_connection(&self, client_ip: IpAddr) {
+        let key = limit_key(client_ip);
         let now_ms = self.core.environment.monotonic_ms();
         if self.excuse_buckets.take(key, now_ms).is_ok() {
             self.connect_buckets.give_back(&key);
@@ -134,20 +134,20 @@ impl App {
     }
 
     /// Applies the per-address registration limit.
-    pub fn may_register(&self, from: IpAddr) -> Result<(), Refusal> {
+    pub fn may_register(&self, client_ip: IpAddr) -> Result<(), Refusal> {
         let limit = limit!(self.config.limits, registrations_per_ip);
-        self.within(&self.registration_buckets, from)
+        self.within(&self.registration_buckets, client_ip)
             .map_err(|wait_ms| limit.exceeded(wait_ms))
     }
 
-    /// Applies the per-address limit on creating hosted instances.
-    pub fn may_name_instance(&self, from: IpAddr) -> Result<(), Refusal> {
+    /// Applies the per-address limit on creating instances of hosted agents.
+    pub fn may_name_instance(&self, client_ip: IpAddr) -> Result<(), Refusal> {
         let limit = limit!(self.config.limits, hosted_names_per_ip);
-        self.within(&self.name_buckets, from)
+        self.within(&self.name_buckets, client_ip)
             .map_err(|wait_ms| limit.exceeded(wait_ms))
     }
 
-    /// Reserves one of a credential's sockets.
+    /// Takes a permit from the credential's limit of open sockets.
     pub fn place_socket(&self, credential: CredentialId) -> Result<Place, Refusal> {
         let limit = limit!(self.config.limits, sockets_per_credential_max);
         self.core
@@ -158,14 +158,16 @@ impl App {
 
     /// Whether per-address limits apply to this address.
     #[must_use]
-    pub fn is_limited(&self, from: IpAddr) -> bool {
-        !self.exempt.contains(from.to_canonical())
+    pub fn is_limited(&self, client_ip: IpAddr) -> bool {
+        !self.exempt.contains(client_ip.to_canonical())
     }
 
-    fn within(&self, buckets: &Buckets<IpAddr>, from: IpAddr) -> Result<(), u64> {
-        if !self.is_limited(from) {
+    /// Takes a token from the address's bucket. The error is the time in milliseconds until the
+    /// next token.
+    fn within(&self, buckets: &Buckets<IpAddr>, client_ip: IpAddr) -> Result<(), u64> {
+        if !self.is_limited(client_ip) {
             return Ok(());
         }
-        buckets.take(limit_key(from), self.core.environment.monotonic_ms())
+        buckets.take(limit_key(client_ip), self.core.environment.monotonic_ms())
     }
 }

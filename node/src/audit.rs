@@ -18,14 +18,14 @@ pub struct Actor {
     pub address: Option<IpAddr>,
 }
 
-/// What was changed. It must not contain secrets or the names of end users, because no erasure
-/// reaches the log.
+/// What was changed. It must not contain secrets or the names of end users, because erasing a
+/// user's data does not erase the log.
 #[derive(Default)]
 pub struct Change {
     pub action: &'static str,
     /// The id or name of what was changed.
     pub id: Option<String>,
-    /// The id of what the change has created.
+    /// The id of the record that the change created.
     pub created: Option<String>,
     /// The user or agent that the actor has named as the owner.
     pub on_behalf_of: Option<String>,
@@ -46,7 +46,8 @@ pub fn created_id(data: &serde_json::Value) -> Option<String> {
 }
 
 impl Actor {
-    /// The actor behind a principal. The operator stays the operator while it acts for an account.
+    /// Returns the actor for an authenticated caller. The operator is logged as the operator even
+    /// while acting for an account.
     #[must_use]
     pub fn of(principal: &Principal) -> Self {
         let address = principal.address;

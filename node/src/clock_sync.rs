@@ -8,7 +8,7 @@ use muster_actors::services::Core;
 use muster_platform::system_clock;
 use muster_protocol::cluster::clocks::Clocks;
 
-/// Uncorrected clock skew is logged from this size on.
+/// Clock skew that cannot be corrected is logged if it exceeds this.
 const NOTICED_MS: i64 = 10_000;
 /// Whether excessive skew has already been logged.
 static FAR_OFF: AtomicBool = AtomicBool::new(false);
@@ -23,7 +23,7 @@ pub async fn synchronize(core: &Core) {
     );
 }
 
-/// Applies the result of a comparison.
+/// Adjusts this node's clock according to the result of a comparison.
 pub fn correct(compared: StoreResult<Clocks>) {
     let Some(clocks) = FAILURES.note(compared) else {
         return;

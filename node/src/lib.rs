@@ -1,4 +1,4 @@
-//! The node behind the `muster` binary: configuration, network front end and command line.
+//! The node behind the `muster` binary: its configuration, HTTP server and command line.
 //!
 //! # Layout
 //! From the lowest layer up:

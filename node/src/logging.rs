@@ -1,5 +1,5 @@
-//! Logging to standard error. Secrets stay out: they have no revealing `Debug` or `Display`, and
-//! request targets are never logged.
+//! Logs to standard error. Secrets cannot leak into the log, because their `Debug` and `Display`
+//! implementations hide them and request URLs are never logged.
 
 use std::io::{self, IsTerminal, Write};
 
@@ -17,7 +17,7 @@ use crate::config::{LogConfig, LogFormat, log_filter};
 /// write.
 const QUIET: &str = "ractor=warn,ractor_cluster=error,rmcp=warn,hyper=warn,rustls=warn";
 
-/// Writes each line with the current span at its end.
+/// Writes log lines, and appends the id of the current request, socket or task to each.
 enum Lines {
     Json,
     Text,
@@ -52,7 +52,7 @@ impl Write for Lines {
 /// Starts logging.
 ///
 /// # Errors
-/// The filter is malformed, or logging has started already.
+/// Fails if the filter is malformed, or if logging has already started.
 pub fn start(config: &LogConfig) -> Result<(), ConfigError> {
     let invalid = |error: String| ConfigError(format!("log.level: {error}"));
     let log_filter::Filter {
@@ -94,7 +94,7 @@ pub fn start(config: &LogConfig) -> Result<(), ConfigError> {
             .map(ToString::to_string)
             .unwrap_or_default();
 
-        // A literal says nothing of anybody's data; a message that was put together could.
+        // Only literal messages are logged, because a formatted message could contain users' data.
         let message = panic
             .payload()
             .downcast_ref::<&'static str>()

@@ -2,8 +2,8 @@
 
 use std::process::ExitCode;
 
-// Holds the least memory of the allocators tried with many mostly idle connections. Its background
-// threads, which return that memory, exist only on Linux.
+// Of the allocators that were measured, jemalloc uses the least memory with many mostly idle
+// connections. Its background threads, which return memory to the system, exist only on Linux.
 #[cfg(target_os = "linux")]
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;

@@ -1,4 +1,5 @@
-//! The metrics of the front end and the store: name, unit, labels and help text, in one place.
+//! Defines the metrics of the HTTP server and the store, each with its name, unit, labels and help
+//! text.
 
 use std::sync::atomic::AtomicU64;
 
@@ -11,7 +12,8 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::Registry;
 
-/// Labels of a request: the route as written in the code, never the path as sent.
+/// The labels of a request. The route is the pattern from the route table, never the path that the
+/// client sent.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub struct RequestLabels {
     pub method: &'static str,
@@ -55,7 +57,7 @@ metrics! {
 }
 
 metrics! {
-    /// Counted in the store, so every node reports the whole cluster's values.
+    /// These values are counted in the store, so every node reports the whole cluster's values.
     pub struct BacklogGauges {
         pub tasks_open: Family<Label, Gauge> = "tasks_open", "Open tasks in the cluster, by status";
         pub tasks_waiting: Gauge = "tasks_waiting", "Tasks in the cluster that wait in a queue";

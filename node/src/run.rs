@@ -45,9 +45,9 @@ use crate::{clock_sync, jobs, longpoll};
 
 pub struct Node {
     pub address: SocketAddr,
-    /// The node's address, as clients write it.
+    /// The node's base URL.
     pub url: String,
-    /// The operator's token, when it was made just now: it is shown only once.
+    /// The operator's token, if it was generated during this start. It is shown only once.
     pub new_operator_token: Option<Secret>,
     actors: Arc<Actors>,
     app: Arc<App>,
@@ -60,9 +60,12 @@ const LAST_TRACES_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a draining node spends on recording when its agents were last seen.
 const LAST_SEEN_TIMEOUT: Duration = Duration::from_secs(1);
 
-fn report_parts(config: &Config, figures: Arc<dyn FigureStore>) -> Result<ReportParts, RunError> {
+fn report_parts(
+    config: &Config,
+    analytics_store: Arc<dyn FigureStore>,
+) -> Result<ReportParts, RunError> {
     Ok(ReportParts {
-        figures,
+        figures: analytics_store,
         alerts: config.alerts.clone(),
         load: Arc::new(system_load),
         figures_for: config.analytics.clone(),
@@ -71,12 +74,12 @@ fn report_parts(config: &Config, figures: Arc<dyn FigureStore>) -> Result<Report
     })
 }
 
-/// Starts a node. `operator_token` is the operator's own; without it the one made at the first
-/// start stands.
+/// Starts a node. If `operator_token` is `None`, the token that was generated at the first start
+/// stays valid.
 ///
 /// # Errors
-/// The configuration cannot be used, the store cannot be opened, or the address cannot be listened
-/// on.
+/// Fails if the configuration is invalid, the store cannot be opened, or the address cannot be
+/// bound.
 pub async fn start(config: Config, operator_token: Option<String>) -> Result<Node, RunError> {
     let tls = tls::acceptor(&config.http)?;
     check(&config)?;
@@ -89,9 +92,9 @@ pub async fn start(config: Config, operator_token: Option<String>) -> Result<Nod
     let stop = CancellationToken::new();
     let connections = TaskTracker::new();
 
-    // A migration may take long, so answer probes meanwhile. Otherwise a supervisor would end the
-    // process.
-    let door = StartupListener::new(
+    // A migration may take a long time, so health probes are served meanwhile. Otherwise a
+    // supervisor would kill the process.
+    let startup_listener = StartupListener::new(
         Listener::new(socket)?,
         tls.clone(),
         &config.limits,
@@ -100,7 +103,7 @@ pub async fn start(config: Config, operator_token: Option<String>) -> Result<Nod
         connections.clone(),
     );
 
-    let (store, figures) = open_store(&config).await?;
+    let (store, analytics_store) = open_store(&config).await?;
     let (operator, new_operator_token) =
         operator(store.as_ref(), operator_token, environment.random()).await?;
     let server_key = ServerKey::from_seed(store.server_seed(environment.random()).await?);
@@ -126,7 +129,7 @@ pub async fn start(config: Config, operator_token: Option<String>) -> Result<Nod
         bucket: bucket.map(|bucket| Arc::new(bucket) as _),
         cluster,
         metrics: Metrics::register(&mut registry),
-        reports: report_parts(&config, figures)?,
+        reports: report_parts(&config, analytics_store)?,
         shards: cores,
         versions: config.protocol.table()?,
         negotiation: config.negotiation.clone(),
@@ -155,7 +158,7 @@ pub async fn start(config: Config, operator_token: Option<String>) -> Result<Nod
         websockets,
     )?;
 
-    let front = Front::new(app.clone()).map_err(std::io::Error::other)?;
+    let http_router = Front::new(app.clone()).map_err(std::io::Error::other)?;
     if let Some(listen) = metrics_listen {
         let socket = bind(&listen).map_err(|error| {
             format!(
@@ -171,9 +174,9 @@ pub async fn start(config: Config, operator_token: Option<String>) -> Result<Nod
 
     jobs::start(&app, &stop);
     // This comes last, because the router's probes report the node as started and ready.
-    let socket = door.open(front.clone()).await?;
+    let socket = startup_listener.open(http_router.clone()).await?;
     runtime::spawn(listener::serve(
-        front,
+        http_router,
         socket,
         tls,
         stop.clone(),
@@ -200,14 +203,15 @@ fn export_traces(actors: &Actors) -> Option<Arc<Otlp>> {
 fn batch_writes() {
     match muster_uring::probe() {
         Ok(()) => muster_actors::egress::batch::send_with(muster_uring::send_all),
-        // Usual in containers, and `muster doctor` says so.
+        // This is common in containers, and `muster doctor` reports it.
         Err(error) => {
             tracing::debug!(%error, "io_uring is not available; each write is a system call")
         }
     }
 }
 
-/// The stores that the settings name: PostgreSQL by its URL, otherwise the embedded one.
+/// Opens the main store and the analytics store. They use PostgreSQL if a URL is configured, and
+/// the embedded database otherwise.
 async fn open_store(config: &Config) -> Result<(Arc<dyn Store>, Arc<dyn FigureStore>), RunError> {
     if config.drills.next_release {
         muster_store::act_as_next_release();
@@ -234,8 +238,8 @@ async fn open_store(config: &Config) -> Result<(Arc<dyn Store>, Arc<dyn FigureSt
         );
     }
 
-    let figures = opened.figures(limits)?;
-    Ok((Arc::new(opened), Arc::new(figures)))
+    let analytics_store = opened.figures(limits)?;
+    Ok((Arc::new(opened), Arc::new(analytics_store)))
 }
 
 /// Checks the combinations of settings that a node refuses to start with.
@@ -276,14 +280,15 @@ fn check_cluster(config: &Config) -> Result<(), RunError> {
     Ok(())
 }
 
-/// The other nodes, if there are to be any.
+/// Joins the cluster if one is configured. Otherwise, returns a cluster that consists of this node
+/// alone.
 async fn join(
     config: &Config,
     environment: &Environment,
     registry: &mut Registry,
 ) -> Result<(Arc<dyn Cluster>, Option<Arc<Nodes>>), RunError> {
     if !config.cluster.is_clustered() {
-        // Nobody else sees the name of a node that is alone, so none is asked for.
+        // No other node sees the name of a single node, so the name need not be configured.
         let me =
             muster_cluster::identity(&config.cluster, environment).unwrap_or_else(|_| NodeKey {
                 name: "alone".into(),
@@ -304,13 +309,14 @@ async fn join(
     Ok((nodes.clone(), Some(nodes)))
 }
 
-/// What the operator's token is known by, and the token if it was made now.
+/// Returns the hash of the operator's token. Also returns the token itself if it was just
+/// generated.
 async fn operator(
     store: &dyn Store,
     given: Option<String>,
     entropy: [u8; 32],
 ) -> Result<(OperatorToken, Option<Secret>), RunError> {
-    // A variable that holds nothing but blanks is as good as none.
+    // A value that contains only whitespace counts as unset.
     if let Some(given) = given.filter(|given| !given.trim().is_empty()) {
         let secret = Secret::presented(&given).ok_or("the operator token is empty or too long")?;
         let is_guessable = secret.is_guessable();
@@ -331,15 +337,15 @@ async fn operator(
         ));
     }
 
-    let fresh = Secret::generate_operator(entropy);
-    let kept = store.operator_hash(fresh.hash()).await?;
-    let is_new = kept == fresh.hash();
+    let generated = Secret::generate_operator(entropy);
+    let stored_hash = store.operator_hash(generated.hash()).await?;
+    let is_new = stored_hash == generated.hash();
     Ok((
         OperatorToken {
-            hash: kept,
+            hash: stored_hash,
             is_guessable: false,
         },
-        is_new.then_some(fresh),
+        is_new.then_some(generated),
     ))
 }
 
@@ -360,8 +366,8 @@ async fn serve_metrics(app: Arc<App>, socket: TcpListener, stop: CancellationTok
 }
 
 impl Node {
-    /// The node's address on this machine. Browsers refuse a wildcard address, so that becomes
-    /// `localhost`.
+    /// The node's URL on this machine. A wildcard address is replaced with `localhost`, because
+    /// browsers reject it.
     #[must_use]
     pub fn local_url(&self) -> String {
         self.url
@@ -374,7 +380,7 @@ impl Node {
         format!("{}/console", self.local_url())
     }
 
-    /// An address that opens the console signed in. It does not reveal the token.
+    /// A link that opens the console already signed in. It does not reveal the token.
     #[must_use]
     pub fn console_link(&self, token: Secret) -> String {
         format!(
@@ -384,7 +390,7 @@ impl Node {
         )
     }
 
-    /// Waits until the node cannot go on.
+    /// Waits until the node has failed and cannot continue.
     pub async fn failed(&self) {
         match &self.app.nodes {
             None => self.actors.failed().await,
@@ -395,10 +401,12 @@ impl Node {
         }
     }
 
-    /// Shuts down gracefully: reports unready, stops accepting, closes sockets gradually with 1012,
-    /// finishes requests and closes the store.
+    /// Shuts down gracefully. The node reports that it is not ready, stops accepting connections,
+    /// and gradually closes its sockets with the code 1012 (service restart). It then finishes its
+    /// requests and closes the store.
     pub async fn drain(self) {
-        // The actors are kept to the end: streams and agents are handed over through the cluster.
+        // The actors must stay alive until the end, because they hand streams and hosted agents
+        // over to other nodes.
         let Self {
             actors: _actors,
             app,
@@ -411,6 +419,7 @@ impl Node {
         tracing::info!("draining");
         app.core.start_draining();
         tokio::time::sleep(Duration::from_millis(drain.unready_ms)).await;
+
         stop.cancel();
         app.closing.cancel();
         connections.close();
@@ -433,13 +442,14 @@ impl Node {
             );
         }
 
-        let moved = async {
+        let streams_handed_over = async {
             while app.core.streams.held() > 0 && app.core.cluster.members().borrow().nodes.len() > 1
             {
                 tokio::time::sleep(Duration::from_millis(10)).await;
             }
         };
-        if tokio::time::timeout(STREAMS_MOVE_WITHIN, moved)
+
+        if tokio::time::timeout(STREAMS_MOVE_WITHIN, streams_handed_over)
             .await
             .is_err()
         {
@@ -462,17 +472,18 @@ impl Node {
             tracing::warn!(%error, "cannot save the progress of event delivery before shutdown, so some events will be \
                  delivered again");
         }
+
         if let Err(error) = app.core.analytics.flush().await {
             tracing::warn!(%error, "cannot store the latest analytics counters");
         }
+
         if let Err(error) = app.realtime.meters.flush().await {
             tracing::warn!(%error, "cannot save the usage counters of realtime channels before shutdown. \
                 The reported usage may be too low");
         }
 
         if let Some(traces) = traces {
-            let _late =
-                tokio::time::timeout(LAST_TRACES_TIMEOUT, app.core.tasks.traces.export()).await;
+            let _ = tokio::time::timeout(LAST_TRACES_TIMEOUT, app.core.tasks.traces.export()).await;
             traces.close().await;
         }
 
@@ -485,27 +496,28 @@ impl Node {
     }
 }
 
-/// Closes the sockets spread over a time, so that their clients do not all come back at once.
-async fn close_sockets(app: &App, over: Duration) {
+/// Closes the sockets in batches over the given time, so that their clients do not all reconnect at
+/// once.
+async fn close_sockets(app: &App, duration: Duration) {
     let sockets = app.core.connections.drain("node is going away");
     if sockets.is_empty() {
         return;
     }
 
-    let batches = u32::try_from(over.as_millis() / DRAIN_STEP.as_millis())
+    let batch_count = u32::try_from(duration.as_millis() / DRAIN_STEP.as_millis())
         .unwrap_or(1)
         .max(1);
-    let batch = sockets
+    let batch_size = sockets
         .len()
-        .div_ceil(batches as usize)
+        .div_ceil(batch_count as usize)
         .max(DRAIN_BATCH_MIN);
 
-    for sockets in sockets.chunks(batch) {
+    for sockets in sockets.chunks(batch_size) {
         for socket in sockets {
             socket.end(CloseCode::Restart, "");
         }
-        // Between half of a step and one and a half: nodes that drain together do not close in
-        // step.
+        // The pause varies by up to 50%, so that nodes that shut down together do not close their
+        // batches at the same moments.
         let [random] = app.core.environment.random();
         tokio::time::sleep(DRAIN_STEP / 2 + DRAIN_STEP * u32::from(random) / 255).await;
     }
@@ -515,5 +527,5 @@ async fn close_sockets(app: &App, over: Duration) {
 const STREAMS_MOVE_WITHIN: Duration = Duration::from_secs(3);
 /// Pause between two batches of closes, on average.
 const DRAIN_STEP: Duration = Duration::from_millis(20);
-/// Sockets closed together at least.
+/// The minimum number of sockets in one batch.
 const DRAIN_BATCH_MIN: usize = 10;

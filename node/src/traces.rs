@@ -1,6 +1,9 @@
-//! Exports the spans of tasks over OTLP, as the standard `OTEL_*` variables say.
+//! Exports the spans of finished tasks over OTLP, configured by the standard `OTEL_*` variables. A
+//! task has one span, with a child span for each step and each period (a time in which the task was
+//! queued, running or waiting).
 //!
-//! Spans go straight to the SDK's processor, because its tracer would choose their ids.
+//! Spans are passed directly to the SDK's processor, because the SDK's tracer would choose its own
+//! span ids.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -38,14 +41,15 @@ const SERVICE_NAME: &str = "service.name";
 const TIMEOUT_MS: u64 = 10_000;
 /// The default of `OTEL_BSP_MAX_QUEUE_SIZE`.
 const QUEUED_MAX: usize = 2_048;
-/// Steps number their spans from here on, apart from periods.
+/// The span numbers of steps start here, so that they cannot collide with those of periods.
 const FIRST_STEP_SPAN: u64 = 1 << 32;
 const CLOSE_WITHIN: Duration = Duration::from_secs(2);
 
 pub struct Otlp {
     processor: BatchSpanProcessor,
     sampler: Box<dyn ShouldSample>,
-    /// The spans in the processor's queue. The processor would drop further ones without a word.
+    /// The number of spans in the processor's queue. It is tracked here, because the processor
+    /// drops spans silently when its queue is full.
     queued: Arc<AtomicUsize>,
     queued_max: usize,
 }
@@ -69,11 +73,18 @@ impl opentelemetry_sdk::trace::SpanExporter for CountingExporter {
 }
 
 impl Otlp {
-    /// `None` unless the environment asks for traces. It is often shared with other programs, so
-    /// what cannot be used is logged and does not keep the node from starting.
+    /// Returns `None` unless the environment enables traces. The environment is often shared with
+    /// other programs, so an unusable configuration is only logged, and does not stop the node from
+    /// starting.
     #[must_use]
     pub fn from_environment() -> Option<Arc<Self>> {
-        Self::open().inspect_err(|error| tracing::warn!(%error, "no traces are exported, because the OpenTelemetry exporter could not be set up")).ok()?.map(Arc::new)
+        match Self::open() {
+            Ok(exporter) => exporter.map(Arc::new),
+            Err(error) => {
+                tracing::warn!(%error, "no traces are exported, because the OpenTelemetry exporter could not be set up");
+                None
+            }
+        }
     }
 
     fn open() -> Result<Option<Self>, RunError> {
@@ -85,20 +96,22 @@ impl Otlp {
                 .and_then(|(_, value)| config::given(value))
         };
 
-        let otlp = |name| {
+        let otlp_setting = |name| {
             get(&format!("OTEL_EXPORTER_OTLP_TRACES_{name}"))
                 .or_else(|| get(&format!("OTEL_EXPORTER_OTLP_{name}")))
         };
-        let is_wanted = get("OTEL_TRACES_EXPORTER").map_or(otlp("ENDPOINT").is_some(), |names| {
-            names.to_lowercase().contains("otlp")
-        });
-        if !is_wanted
+        let is_enabled = get("OTEL_TRACES_EXPORTER")
+            .map_or(otlp_setting("ENDPOINT").is_some(), |names| {
+                names.to_lowercase().contains("otlp")
+            });
+        if !is_enabled
             || get("OTEL_SDK_DISABLED").is_some_and(|value| value.eq_ignore_ascii_case("true"))
         {
             return Ok(None);
         }
 
-        if otlp("PROTOCOL").is_some_and(|protocol| !protocol.eq_ignore_ascii_case("http/protobuf"))
+        if otlp_setting("PROTOCOL")
+            .is_some_and(|protocol| !protocol.eq_ignore_ascii_case("http/protobuf"))
         {
             return Err(
                 "`OTEL_EXPORTER_OTLP_PROTOCOL` must be http/protobuf. Collectors usually accept this \
@@ -108,11 +121,11 @@ impl Otlp {
         }
 
         let mut roots = tls::system_roots();
-        if let Some(file) = otlp("CERTIFICATE") {
+        if let Some(file) = otlp_setting("CERTIFICATE") {
             roots.add_parsable_certificates(tls::certificates(file.as_ref())?);
         }
 
-        let timeout_ms = otlp("TIMEOUT")
+        let timeout_ms = otlp_setting("TIMEOUT")
             .and_then(|ms| ms.parse().ok())
             .unwrap_or(TIMEOUT_MS);
 
@@ -155,8 +168,8 @@ impl Otlp {
     }
 
     fn enqueue(&self, span: SpanData) {
-        // Its successes are not noted: between two batches there are many, even while each batch
-        // loses spans.
+        // Successes are not recorded in this log. Many spans succeed between two batches even while
+        // every batch loses some, so the log would keep reporting recoveries.
         static DROPPED: FailureLog = FailureLog::new("trace queue");
         if self.queued.fetch_add(1, Ordering::Relaxed) < self.queued_max {
             self.processor.on_end(span);
@@ -169,10 +182,10 @@ impl Otlp {
         }
     }
 
-    /// Sends the spans that still wait.
+    /// Sends the spans that are still queued, and stops the exporter.
     pub async fn close(self: Arc<Self>) {
-        // The client has logged why.
-        let _failed =
+        // The HTTP client has already logged any failure.
+        let _ =
             tokio::task::spawn_blocking(move || self.processor.shutdown_with_timeout(CLOSE_WITHIN))
                 .await;
     }
@@ -227,20 +240,21 @@ fn status(has_failed: bool) -> Status {
     }
 }
 
-/// Tokens and the conversation have the names of OpenTelemetry's conventions for generative AI.
-fn attributes_of(task: &EndedTask, used: &Amounts) -> Vec<KeyValue> {
-    let mut all = vec![KeyValue::new("muster.task.status", task.status.as_str())];
-    all.extend(
+/// Returns the attributes of a task's span. Token counts and the conversation id use the names from
+/// OpenTelemetry's conventions for generative AI.
+fn attributes_of(task: &EndedTask, usage: &Amounts) -> Vec<KeyValue> {
+    let mut attributes = vec![KeyValue::new("muster.task.status", task.status.as_str())];
+    attributes.extend(
         task.conversation
             .map(|id| KeyValue::new("gen_ai.conversation.id", id.to_string())),
     );
-    all.extend(used.iter().map(|(meter, micros)| match meter {
+    attributes.extend(usage.iter().map(|(meter, micros)| match meter {
         "input_tokens" | "output_tokens" => {
             KeyValue::new(format!("gen_ai.usage.{meter}"), micros / ONE)
         }
         _ => KeyValue::new(format!("muster.usage.{meter}"), micros as f64 / ONE as f64),
     }));
-    all
+    attributes
 }
 
 impl TraceExporter for Otlp {
@@ -254,9 +268,9 @@ impl TraceExporter for Otlp {
             == SamplingDecision::RecordAndSample
     }
 
-    fn export(&self, task: &EndedTask, periods: &[Period], steps: &[StepView], used: &Amounts) {
+    fn export(&self, task: &EndedTask, periods: &[Period], steps: &[StepView], usage: &Amounts) {
         let trace = trace_of(task.id, task.caller);
-        let numbered = |number| {
+        let span_context_for = |number| {
             context(
                 TraceParent {
                     trace,
@@ -268,8 +282,8 @@ impl TraceExporter for Otlp {
         };
 
         let id = KeyValue::new("muster.task.id", task.id.to_string());
-        let whole = SpanData {
-            span_context: numbered(0),
+        let task_span = SpanData {
+            span_context: span_context_for(0),
             parent_span_id: task
                 .caller
                 .map_or(SpanId::INVALID, |caller| SpanId::from_bytes(caller.span)),
@@ -280,7 +294,7 @@ impl TraceExporter for Otlp {
             end_time: time(task.ended_at),
             attributes: [id.clone()]
                 .into_iter()
-                .chain(attributes_of(task, used))
+                .chain(attributes_of(task, usage))
                 .collect(),
             dropped_attributes_count: 0,
             events: SpanEvents::default(),
@@ -312,8 +326,8 @@ impl TraceExporter for Otlp {
                 PeriodKind::Waiting => "waiting",
             };
             self.enqueue(SpanData {
-                span_context: numbered(number),
-                parent_span_id: whole.span_context.span_id(),
+                span_context: span_context_for(number),
+                parent_span_id: task_span.span_context.span_id(),
                 parent_span_is_remote: false,
                 span_kind: SpanKind::Internal,
                 name: name.into(),
@@ -321,11 +335,11 @@ impl TraceExporter for Otlp {
                 end_time: time(period.ended_at.unwrap_or(task.ended_at)),
                 attributes: attributes.into_iter().flatten().collect(),
                 status: status(period.has_failed()),
-                ..whole.clone()
+                ..task_span.clone()
             });
         }
 
-        let span_of_step = |number: u32| numbered(FIRST_STEP_SPAN + u64::from(number));
+        let span_of_step = |number: u32| span_context_for(FIRST_STEP_SPAN + u64::from(number));
         for step in steps.iter().filter(|step| step.attempt.is_some()) {
             let attributes = [
                 Some(id.clone()),
@@ -346,7 +360,7 @@ impl TraceExporter for Otlp {
             let parent = step
                 .parent
                 .filter(is_exported)
-                .map_or(whole.span_context.clone(), span_of_step);
+                .map_or(task_span.span_context.clone(), span_of_step);
 
             self.enqueue(SpanData {
                 span_context: span_of_step(step.number),
@@ -358,10 +372,10 @@ impl TraceExporter for Otlp {
                 end_time: time(step.started_at.plus_ms(step.duration_ms)),
                 attributes: attributes.into_iter().flatten().collect(),
                 status: status(step.has_failed()),
-                ..whole.clone()
+                ..task_span.clone()
             });
         }
 
-        self.enqueue(whole);
+        self.enqueue(task_span);
     }
 }

@@ -4,8 +4,8 @@
 use muster_protocol::base::typed_value;
 use serde_json::{Value, json};
 
-/// `None` if the question has to be asked again. A line stays text unless the question wants
-/// something else.
+/// Parses a line as the answer to a question. Returns `None` if the line is not a valid answer. The
+/// line stays plain text unless the question's kind or schema requires another type.
 #[must_use]
 pub fn read_answer(question: &Value, line: &str) -> Option<Value> {
     let schema = &question["schema"];

@@ -1,5 +1,5 @@
-//! The page that retries, cancels or answers many tasks. It counts them first, and its own form is
-//! all of its filter.
+//! The console page that retries, cancels or answers many tasks at once. It first shows how many
+//! tasks match. Only the fields of its own form select the tasks.
 
 use axum::response::Response;
 use http::{StatusCode, Uri};
@@ -30,12 +30,13 @@ const FIELDS: [&str; 11] = [
     "question",
     "value",
 ];
-/// One press of the button works for about so long, and then shows how far it has come.
+/// One press of the button works for about this long, and then shows its progress.
 const WORKING_MS: u64 = 3_000;
 
-/// The fields that are filled in. A link from a list has that list's search text and its status.
+/// Returns the fields that are filled in. A link from the task list passes its search text as `q`,
+/// which is used as the end user's name.
 fn fields_of(form: &Form) -> Map<String, Value> {
-    let given = |name| match (name, form.field(name)) {
+    let field_value = |name| match (name, form.field(name)) {
         ("external_client", None) => form.field("q"),
         ("status", status) => status
             .filter(|status| ["pending", "in_progress", "failed", "cancelled"].contains(status)),
@@ -43,49 +44,46 @@ fn fields_of(form: &Form) -> Map<String, Value> {
     };
     FIELDS
         .into_iter()
-        .filter_map(|name| Some((name.to_owned(), given(name)?.into())))
+        .filter_map(|name| Some((name.to_owned(), field_value(name)?.into())))
         .collect()
 }
 
 async fn send(
     app: &App,
-    who: &Administrator,
+    administrator: &Administrator,
     fields: &Map<String, Value>,
-    more: Value,
+    extra_fields: Value,
 ) -> Result<BulkResult, Refused> {
     let mut request = fields.clone();
-    request.extend(more.as_object().cloned().unwrap_or_default());
+    request.extend(extra_fields.as_object().cloned().unwrap_or_default());
     if let Some(value) = request.get_mut("value") {
         *value = serde_json::from_str(without_mark(value.as_str().unwrap_or_default()))
             .unwrap_or_else(|_| value.clone());
     }
 
-    act_for(
-        app,
-        who.caller(),
-        read_body(Value::from(request).to_string().as_bytes(), usize::MAX)?,
-    )
-    .await
+    let request = read_body(Value::from(request).to_string().as_bytes(), usize::MAX)?;
+    act_for(app, administrator.caller(), request).await
 }
 
 fn page_with(fields: &Map<String, Value>) -> Value {
     json!({ "view": "bulk", "title": "Bulk actions", "fields": fields })
 }
 
-pub async fn page(app: &App, who: &Administrator, uri: &Uri) -> Result<Value, Refused> {
+pub async fn page(app: &App, administrator: &Administrator, uri: &Uri) -> Result<Value, Refused> {
     let form =
         Params::parse(uri.query().unwrap_or_default()).map_err(|_| ErrorCode::MalformedRequest)?;
     let form = Form(form);
     let fields = fields_of(&form);
     let mut page = page_with(&fields);
-    let has_lost_status = form.field("status").is_some_and(|status| status != "open")
+    let has_unsupported_status = form.field("status").is_some_and(|status| status != "open")
         && !fields.contains_key("status");
-    if has_lost_status || form.field("agent_id").is_some() || form.field("parent").is_some() {
+    if has_unsupported_status || form.field("agent_id").is_some() || form.field("parent").is_some()
+    {
         let message = "Bulk actions do not support some of your filters, so this action could affect more tasks than the \
          list showed. Check the filters below before you continue.";
         page["problem"] = problem(&Refusal::invalid(message));
     } else if fields.contains_key("action") {
-        match send(app, who, &fields, json!({ "dry_run": true })).await {
+        match send(app, administrator, &fields, json!({ "dry_run": true })).await {
             Ok(result) => page["matching"] = result.matching.into(),
             Err(Refused(refusal)) => page["problem"] = problem(&refusal),
         }
@@ -98,7 +96,11 @@ fn problem(refusal: &Refusal) -> Value {
     json!({ "code": refusal.code.rest_code(), "message": refusal.sentence() })
 }
 
-pub async fn act(app: &App, who: &Administrator, form: &Form) -> Result<Response, Refused> {
+pub async fn act(
+    app: &App,
+    administrator: &Administrator,
+    form: &Form,
+) -> Result<Response, Refused> {
     let fields = fields_of(form);
     let until_ms = app.core.environment.monotonic_ms() + WORKING_MS;
     let mut cursor = form.field("cursor").map(str::to_owned);
@@ -107,11 +109,11 @@ pub async fn act(app: &App, who: &Administrator, form: &Form) -> Result<Response
         .and_then(|done| done.parse().ok())
         .unwrap_or(0);
 
-    let mut refused = Vec::new();
+    let mut rejected_tasks = Vec::new();
     loop {
-        let result = send(app, who, &fields, json!({ "cursor": cursor })).await?;
+        let result = send(app, administrator, &fields, json!({ "cursor": cursor })).await?;
         done = done.saturating_add(result.done);
-        refused.extend(result.refused);
+        rejected_tasks.extend(result.refused);
         cursor = result.cursor;
         if cursor.is_none() || app.core.environment.monotonic_ms() > until_ms {
             break;
@@ -119,6 +121,6 @@ pub async fn act(app: &App, who: &Administrator, form: &Form) -> Result<Response
     }
 
     let mut page = page_with(&fields);
-    page["progress"] = json!({ "done": done, "refused": refused, "cursor": cursor });
-    Ok(respond(app, StatusCode::OK, Some(who), page))
+    page["progress"] = json!({ "done": done, "refused": rejected_tasks, "cursor": cursor });
+    Ok(respond(app, StatusCode::OK, Some(administrator), page))
 }

@@ -4,32 +4,41 @@ use muster_protocol::admin::report::duration;
 use muster_protocol::reports::analytics::{Figures, sum};
 use serde_json::{Value, json};
 
-/// Each has a bar for every minute, with a height from 0 to 100.
+/// Returns the four charts. Each has one bar per minute, with a height from 0 to 100.
 pub fn charts(minutes: &[Figures]) -> [Value; 4] {
-    let chart = |title, page, value: fn(&Figures) -> u64, show: fn(u64) -> String| {
+    let chart = |title, page, value: fn(&Figures) -> u64, format: fn(u64) -> String| {
         let highest = minutes.iter().map(value).max().unwrap_or(0);
-        let bar = |count: u64| json!({ "height": count.saturating_mul(100).div_ceil(highest.max(1)), "label": show(count) });
+        let bar = |count: u64| {
+            let height = count.saturating_mul(100).div_ceil(highest.max(1));
+            json!({ "height": height, "label": format(count) })
+        };
         let bars: Vec<Value> = minutes.iter().map(value).map(bar).collect();
-        json!({ "title": title, "page": page, "total": show(value(&sum(minutes))), "highest": show(highest), "bars": bars })
+        json!({
+            "title": title,
+            "page": page,
+            "total": format(value(&sum(minutes))),
+            "highest": format(highest),
+            "bars": bars,
+        })
     };
 
     let count = |count: u64| count.to_string();
-    let first_token_ms = |figures: &Figures| {
-        figures
+    let first_token_ms = |totals: &Figures| {
+        totals
             .first_chunk_ms
-            .checked_div(figures.first_chunks)
+            .checked_div(totals.first_chunks)
             .unwrap_or(0)
     };
     [
-        chart("Tasks", "tasks", |figures| figures.tasks_created, count),
-        chart("Tokens (chunks)", "tasks", |figures| figures.chunks, count),
+        chart("Tasks", "tasks", |totals| totals.tasks_created, count),
+        chart("Tokens (chunks)", "tasks", |totals| totals.chunks, count),
         chart("Time to first token", "queues", first_token_ms, |ms| {
             duration(ms.cast_signed())
         }),
         chart(
             "Failures",
             "tasks?status=failed",
-            |figures| figures.tasks_failed,
+            |totals| totals.tasks_failed,
             count,
         ),
     ]

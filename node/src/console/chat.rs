@@ -1,7 +1,9 @@
-//! Conversations as chats, and the playground, which begins one.
+//! The console pages that show a conversation as a chat, and the playground, where a user starts a
+//! test conversation.
 //!
-//! A queue's workers take tasks only from their owner's agents. The playground therefore sends as
-//! an agent that it registers for that owner, and it never writes in anybody else's conversation.
+//! Workers take tasks only from agents that have the same owner. The playground therefore registers
+//! an agent for the workers' owner and sends as that agent. It never writes to any other agent's
+//! conversation.
 
 use muster_actors::ports::store::{PageRequest, StoreError};
 use muster_actors::tasks::access::{Requester, Sender};
@@ -31,7 +33,8 @@ use crate::rest::common::extract::PageParams;
 
 const TURNS: usize = 20;
 
-/// The DID of the playground's agent. It is unguessable, so that nobody can register it first.
+/// Returns the DID (unique public name) of the playground's agent. It is unguessable, so that
+/// nobody else can register it first.
 fn playground_did(app: &App, owner: Option<UserId>) -> String {
     let owner = owner.map(|user| *user.as_bytes()).unwrap_or_default();
     format!(
@@ -40,27 +43,26 @@ fn playground_did(app: &App, owner: Option<UserId>) -> String {
     )
 }
 
-/// A conversation and its client, for that agent's owner and the operator.
+/// Loads a conversation and the agent that is its client. Only that agent's owner and the operator
+/// have access.
 async fn open(
     app: &App,
-    who: &Administrator,
+    administrator: &Administrator,
     id: ConversationId,
 ) -> Result<(Conversation, Agent), Refused> {
     let conversation = app.core.conversations.get(id).await?;
     let client = conversation.owner.client;
-    Ok((
-        conversation,
-        agents::own_agent(app, &who.standing_in_for(client), client).await?,
-    ))
+    let agent = agents::own_agent(app, &administrator.standing_in_for(client), client).await?;
+    Ok((conversation, agent))
 }
 
 pub async fn page(
     app: &App,
-    who: &Administrator,
+    administrator: &Administrator,
     id: ConversationId,
     cursor: Option<String>,
 ) -> Result<Value, Refused> {
-    let (conversation, client) = open(app, who, id).await?;
+    let (conversation, client) = open(app, administrator, id).await?;
     let page = PageRequest {
         limit: TURNS,
         ..PageParams {
@@ -72,10 +74,15 @@ pub async fn page(
     let turns = app
         .core
         .conversations
-        .history(Requester::Account(&who.caller().principal), id, None, page)
+        .history(
+            Requester::Account(&administrator.caller().principal),
+            id,
+            None,
+            page,
+        )
         .await?;
 
-    let shown = |turn: &TurnView| {
+    let turn_json = |turn: &TurnView| {
         json!({
             "id": turn.id, "status": turn.status, "last_seq": turn.last_seq, "created_at": turn.created_at,
             "message": content::parts(app, Object::of(turn.message.as_ref()).get("parts")),
@@ -89,20 +96,25 @@ pub async fn page(
         "end_user": conversation.owner.external_client, "is_open": !conversation.open.is_empty(),
         "client": { "id": client.id, "name": client.name, "own": true },
         "is_playground": client.did == playground_did(app, client.owner),
-        "turns": turns.items.iter().map(shown).collect::<Vec<_>>(), "older": turns.next.map(write_cursor),
+        "turns": turns.items.iter().map(turn_json).collect::<Vec<_>>(), "older": turns.next.map(write_cursor),
     }))
 }
 
 pub async fn playground(
     app: &App,
-    who: &Administrator,
+    administrator: &Administrator,
     capability: Option<&str>,
 ) -> Result<Value, Refused> {
-    let pools: Vec<_> = app.admin.pools(who.user()).await?.into_values().collect();
+    let pools: Vec<_> = app
+        .admin
+        .pools(administrator.user())
+        .await?
+        .into_values()
+        .collect();
     let inputs: Vec<_> = app
         .core
         .conversations
-        .input_schemas_of_user(who.user())
+        .input_schemas_of_user(administrator.user())
         .await?
         .iter()
         .map(inputs::describe)
@@ -119,19 +131,24 @@ struct Provider {
     owner: Option<UserId>,
 }
 
-/// The caller's newest agent with this capability, and one that is online if there is any.
-async fn provider(app: &App, who: &Administrator, capability: &str) -> Result<Provider, Refused> {
-    for status in ["online", "active"]
-        .into_iter()
-        .filter(|_| !capability.is_empty())
-    {
+/// Finds the caller's newest agent with this capability, preferring agents that are online.
+async fn provider(
+    app: &App,
+    administrator: &Administrator,
+    capability: &str,
+) -> Result<Provider, Refused> {
+    let statuses: &[&str] = if capability.is_empty() {
+        &[]
+    } else {
+        &["online", "active"]
+    };
+    for &status in statuses {
         let query = ListQuery {
             capability: Some(capability.into()),
             status: Some(status.into()),
-
             ..ListQuery::default()
         };
-        let rows = query.run(app, who, &admin::AGENTS).await?.items;
+        let rows = query.run(app, administrator, &admin::AGENTS).await?.items;
         let mut found = rows.iter().filter_map(|row| row.parse::<Provider>().ok());
         let Some(newest) = found.next() else { continue };
         if found.any(|other| other.owner != newest.owner) {
@@ -171,9 +188,11 @@ async fn playground_agent(app: &App, owner: Option<UserId>) -> Result<Agent, Ref
         .await?;
     }
 
-    Ok(Some(app.core.agents.by_did(&did).await?)
-        .filter(|agent| agent.owner == owner)
-        .ok_or(ErrorCode::Forbidden)?)
+    let agent = app.core.agents.by_did(&did).await?;
+    if agent.owner != owner {
+        return Err(ErrorCode::Forbidden.into());
+    }
+    Ok(agent)
 }
 
 fn turn(message: &str) -> TurnRequest {
@@ -182,11 +201,11 @@ fn turn(message: &str) -> TurnRequest {
 
 pub async fn begin(
     app: &App,
-    who: &Administrator,
+    administrator: &Administrator,
     capability: &str,
     message: &str,
 ) -> Result<ConversationId, Refused> {
-    let provider = provider(app, who, capability).await?;
+    let provider = provider(app, administrator, capability).await?;
     let has_pool = provider.owner.is_some()
         && app
             .admin
@@ -205,17 +224,17 @@ pub async fn begin(
             .send(Sender::Agent(&client), &name, request),
     )
     .await?;
-    who.audit("send turn", &sent.id);
+    administrator.audit("send turn", &sent.id);
     Ok(sent.conversation_id.ok_or(ErrorCode::Internal)?)
 }
 
 pub async fn send(
     app: &App,
-    who: &Administrator,
+    administrator: &Administrator,
     id: ConversationId,
     message: &str,
 ) -> Result<(), Refused> {
-    let (conversation, client) = open(app, who, id).await?;
+    let (conversation, client) = open(app, administrator, id).await?;
     if client.did != playground_did(app, client.owner) {
         return Err(Refusal::saying(
             ErrorCode::Forbidden,
@@ -231,13 +250,17 @@ pub async fn send(
         turn(message),
     ))
     .await?;
-    who.audit("send turn", &sent.id);
+    administrator.audit("send turn", &sent.id);
     Ok(())
 }
 
-pub async fn stop(app: &App, who: &Administrator, id: ConversationId) -> Result<(), Refused> {
-    open(app, who, id).await?;
+pub async fn stop(
+    app: &App,
+    administrator: &Administrator,
+    id: ConversationId,
+) -> Result<(), Refused> {
+    open(app, administrator, id).await?;
     app.core.conversations.stop(id).await?;
-    who.audit("stop conversation", &id);
+    administrator.audit("stop conversation", &id);
     Ok(())
 }

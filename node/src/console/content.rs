@@ -1,5 +1,5 @@
-//! Prepares what users and models have written for a page, cut to a size that a page can show. The
-//! API has the whole.
+//! Prepares the input and output of tasks for console pages. Long content is truncated to a size
+//! that a page can show. The API returns it in full.
 
 use std::collections::HashMap;
 
@@ -23,15 +23,15 @@ pub fn document(json: &Json) -> String {
 }
 
 fn formatted(text: &str) -> String {
-    let shown = &text[..text.floor_char_boundary(DOCUMENT_BYTES_MAX)];
-    if shown.len() < text.len() {
-        format!("{}… ({} bytes in total)", indented(shown), text.len())
+    let visible = &text[..text.floor_char_boundary(DOCUMENT_BYTES_MAX)];
+    if visible.len() < text.len() {
+        format!("{}… ({} bytes in total)", indented(visible), text.len())
     } else {
-        indented(shown)
+        indented(visible)
     }
 }
 
-/// A string as it is, and anything else as a document.
+/// Returns a JSON string as plain text, and any other value as indented JSON.
 fn readable(json: &Json) -> String {
     if json.as_bytes().starts_with(b"\"") {
         cut_middle(&as_text(json), DOCUMENT_BYTES_MAX).into_owned()
@@ -40,24 +40,28 @@ fn readable(json: &Json) -> String {
     }
 }
 
-/// The last parts of a list, each with a `kind`, a `text` and `documents`. A call has its result.
+/// Converts the last `PARTS_MAX` output parts (text, tool calls and so on) for the templates. Each
+/// gets a `kind`, a `text` and `documents`, which are labelled blocks of JSON. A tool result is
+/// merged into its call.
 pub fn parts(app: &App, list: Option<&Json>) -> Vec<Value> {
     let all: Vec<Json> = list.and_then(|list| list.parse().ok()).unwrap_or_default();
     let omitted = all.len().saturating_sub(PARTS_MAX);
-    let mut shown = Vec::from_iter(
-        (omitted > 0).then(|| part("omitted", &format!("{omitted} earlier parts"), &[])),
-    );
-    let mut calls = HashMap::new();
+    let mut visible = Vec::new();
+    if omitted > 0 {
+        visible.push(part("omitted", &format!("{omitted} earlier parts"), &[]));
+    }
+
+    let mut call_indexes = HashMap::new();
     for json in &all[omitted..] {
         let fields = Object::of(Some(json));
         let field = |name| fields.get(name).map(readable);
         match &*fields.kind() {
             kind @ ("text" | "reasoning" | "message") => {
-                push_text(&mut shown, kind, &fields.text("text"))
+                push_text(&mut visible, kind, &fields.text("text"))
             }
             "tool_call" => {
-                calls.insert(fields.string("id"), shown.len());
-                shown.push(part(
+                call_indexes.insert(fields.string("id"), visible.len());
+                visible.push(part(
                     "tool",
                     &fields.text("name"),
                     &[
@@ -67,53 +71,53 @@ pub fn parts(app: &App, list: Option<&Json>) -> Vec<Value> {
                 ));
             }
             "tool_result" => {
-                let result = field("error").map_or(
-                    (
-                        "Result",
-                        field("output").or_else(|| fields.is("denied").then(|| "denied".into())),
-                    ),
-                    |error| ("Error", Some(error)),
-                );
+                let result = match field("error") {
+                    Some(error) => ("Error", Some(error)),
+                    None => {
+                        let output = field("output")
+                            .or_else(|| fields.is("denied").then(|| "denied".into()));
+                        ("Result", output)
+                    }
+                };
 
-                match calls.get(&fields.string("call")) {
-                    Some(call) => shown[*call]["documents"][1] = json!(result),
-                    None => shown.push(part("tool", &fields.text("call"), &[result])),
+                match call_indexes.get(&fields.string("call")) {
+                    Some(call) => visible[*call]["documents"][1] = json!(result),
+                    None => visible.push(part("tool", &fields.text("call"), &[result])),
                 }
             }
             "wait" => {
                 let prompts = fields
                     .objects("questions")
                     .into_iter()
-                    .filter_map(|asked| asked.string("prompt").or_else(|| asked.string("id")));
-                shown.extend(prompts.map(|prompt| part("question", &prompt, &[])));
+                    .filter_map(|question| {
+                        question.string("prompt").or_else(|| question.string("id"))
+                    });
+                visible.extend(prompts.map(|prompt| part("question", &prompt, &[])));
             }
             "answer" => {
                 let is_yes = fields.get("value").and_then(|value| value.parse().ok());
-                let said = is_yes
+                let answer_text = is_yes
                     .map(|is_yes| if is_yes { "yes" } else { "no" }.to_owned())
                     .or_else(|| field("value"))
                     .or_else(|| field("error"));
-                shown.push(part(
-                    if fields.text("by") == "default" {
-                        "default"
-                    } else {
-                        "answer"
-                    },
-                    &said.unwrap_or_default(),
-                    &[],
-                ));
+                let kind = if fields.text("by") == "default" {
+                    "default"
+                } else {
+                    "answer"
+                };
+                visible.push(part(kind, &answer_text.unwrap_or_default(), &[]));
             }
-            "task" => shown.push(part(
+            "task" => visible.push(part(
                 "sub-task",
                 &format!("{} ({})", fields.text("name"), fields.text("status")),
                 &[],
             )),
-            "data" => shown.push(part(
+            "data" => visible.push(part(
                 "data",
                 &fields.text("name"),
                 &[("Data", field("data"))],
             )),
-            "file" => shown.push(
+            "file" => visible.push(
                 match json.parse().ok().as_ref().and_then(Reference::in_part) {
                     Some(stored) => file_link(app, stored.file, &fields.text("name")),
                     None => part(
@@ -127,20 +131,18 @@ pub fn parts(app: &App, list: Option<&Json>) -> Vec<Value> {
         }
     }
 
-    shown
+    visible
 }
 
-/// For a caller that has found the file to be held by a task that the person may see.
+/// Returns a signed link to a file. The caller must have checked that the file belongs to a task
+/// that the signed-in user may see.
 pub fn file_link(app: &App, file: FileId, name: &str) -> Value {
-    let mut link = part(
-        "file",
-        &if name.is_empty() {
-            file.to_string()
-        } else {
-            name.into()
-        },
-        &[],
-    );
+    let label = if name.is_empty() {
+        file.to_string()
+    } else {
+        name.into()
+    };
+    let mut link = part("file", &label, &[]);
     link["href"] = app
         .core
         .files
@@ -154,12 +156,13 @@ fn part(kind: &str, text: &str, documents: &[(&str, Option<String>)]) -> Value {
     json!({ "kind": kind, "text": cut_middle(text, TEXT_CHARS_MAX), "documents": documents })
 }
 
-/// Joins text that only a hidden part, such as a step, has divided.
-fn push_text(shown: &mut Vec<Value>, kind: &str, text: &str) {
-    let before = shown
+/// Adds a part. Consecutive text parts are joined, because only a hidden part, such as a step,
+/// separated them.
+fn push_text(visible: &mut Vec<Value>, kind: &str, text: &str) {
+    let before = visible
         .pop_if(|last| kind == "text" && last["kind"] == kind)
         .unwrap_or_default();
-    shown.push(part(
+    visible.push(part(
         kind,
         &[before["text"].as_str().unwrap_or_default(), text].concat(),
         &[],
@@ -167,11 +170,11 @@ fn push_text(shown: &mut Vec<Value>, kind: &str, text: &str) {
 }
 
 pub fn questions(open: &[Question]) -> Vec<Value> {
-    let shown = |question: &Question| {
+    let visible = |question: &Question| {
         json!({
             "id": question.id, "kind": question.kind, "prompt": question.prompt.as_ref().unwrap_or(&question.id),
             "schema": question.schema.as_ref().map(document),
         })
     };
-    open.iter().map(shown).collect()
+    open.iter().map(visible).collect()
 }

@@ -1,5 +1,5 @@
-//! Handles the console's forms. Every change passes through [`submit`], and so through its origin
-//! check.
+//! Handles the console's forms. Every change goes through [`submit`], which checks the request's
+//! origin.
 
 use axum::response::{IntoResponse, Redirect, Response};
 use bytes::Bytes;
@@ -40,9 +40,9 @@ impl Form {
             .filter(|text| !text.is_empty())
     }
 
-    /// The page to return to, which is always one of the console.
+    /// Returns the page to go back to. It is always a console page, which prevents open redirects.
     fn back(&self) -> &str {
-        let is_own = |back: &&str| {
+        let is_console_path = |back: &&str| {
             let path = back.split('?').next().unwrap_or_default();
             path.starts_with("/console/")
                 && path
@@ -50,7 +50,9 @@ impl Form {
                     .all(|byte| byte.is_ascii_alphanumeric() || b"/-".contains(&byte))
                 && back.bytes().all(|byte| byte.is_ascii_graphic())
         };
-        self.field("back").filter(is_own).unwrap_or("/console")
+        self.field("back")
+            .filter(is_console_path)
+            .unwrap_or("/console")
     }
 }
 
@@ -78,54 +80,57 @@ pub async fn submit(app: State, origin: Origin, head: Parts, body: Bytes) -> Res
         return refused(&app, None, &ErrorCode::Unauthenticated.into(), form.back());
     };
 
-    let who = match session
+    let administrator = match session
         .authenticate(&app, origin.address, Scope::Read)
         .await
     {
-        Ok(who) => who,
+        Ok(administrator) => administrator,
         Err(refusal) => return refused(&app, None, &refusal, form.back()),
     };
 
-    let done = if path == ["sign-in"] {
+    let result = if path == ["sign-in"] {
         let cookie = session
             .cookie(&app, &head.headers)
             .ok_or(ErrorCode::Internal.into());
         cookie.map(|cookie| ([(SET_COOKIE, cookie)], Redirect::to(form.back())).into_response())
     } else {
-        Box::pin(change(app.clone(), who.clone(), &path, &form)).await
+        Box::pin(change(app.clone(), administrator.clone(), &path, &form)).await
     };
-    done.unwrap_or_else(|Refused(refusal)| refused(&app, Some(&who), &refusal, form.back()))
+    result.unwrap_or_else(|Refused(refusal)| {
+        refused(&app, Some(&administrator), &refusal, form.back())
+    })
 }
 
 async fn change(
     app: State,
-    who: Administrator,
+    administrator: Administrator,
     path: &[&str],
     form: &Form,
 ) -> Result<Response, Refused> {
-    let caller = who.caller().clone();
+    let caller = administrator.caller().clone();
     caller.principal.require(Scope::Write)?;
     match *path {
         ["tasks", id, "cancel"] => {
             actions::cancel_task(
                 app,
-                who,
+                administrator,
                 Id(path_id(id)?),
                 body(&json!({ "reason": "cancelled in the console" }))?,
             )
             .await?;
         }
-        ["bulk"] => return Box::pin(bulk::act(&app, &who, form)).await,
-        ["rules", verb] => Box::pin(rules::change(&app, &who, verb, form)).await?,
-        ["schedules", id, verb] => Box::pin(change_schedule(app, who, id, verb)).await?,
+        ["bulk"] => return Box::pin(bulk::act(&app, &administrator, form)).await,
+        ["rules", verb] => Box::pin(rules::change(&app, &administrator, verb, form)).await?,
+        ["schedules", id, verb] => Box::pin(change_schedule(app, administrator, id, verb)).await?,
         ["tasks", id, "retry"] => {
             let from = form
                 .field("from")
                 .map(|from| from.parse::<u32>().map_or(json!(from), Value::from));
             let request = body(&json!({ "from": from }))?;
-            let task = actions::retry_task(app, who, Key(None), Id(path_id(id)?), request)
-                .await?
-                .data();
+            let task =
+                actions::retry_task(app, administrator, Key(None), Id(path_id(id)?), request)
+                    .await?
+                    .data();
             return Ok(Redirect::to(&format!(
                 "/console/tasks/{}",
                 task["id"].as_str().unwrap_or(id)
@@ -133,39 +138,40 @@ async fn change(
             .into_response());
         }
         ["tasks", id, "reassign"] => {
-            // First, so that the answer tells nobody else whether a DID exists.
-            let client =
-                who.standing_in_for(app.core.tasks.queries.get(path_id(id)?).await?.client);
+            // Access is checked before the provider is looked up, so that the response does not
+            // reveal to others whether an agent exists.
+            let client = administrator
+                .standing_in_for(app.core.tasks.queries.get(path_id(id)?).await?.client);
             let task = in_role(&app, &client, path_id(id)?, Role::Client).await?;
             let provider = by_name(&app, form.field("provider").unwrap_or_default())
                 .await?
                 .id;
             actions::reassign_task(
                 app,
-                who,
+                administrator,
                 Id(task.id),
                 body(&json!({ "provider_agent_id": provider }))?,
             )
             .await?;
         }
         [list @ ("tasks" | "agents" | "users"), id, "delete"] => {
-            Box::pin(delete(app, &who, list, id)).await?
+            Box::pin(delete(app, &administrator, list, id)).await?
         }
         ["messages", id, "redeliver"] => {
-            actions::redeliver_message(app, who, Id(path_id(id)?)).await?;
+            actions::redeliver_message(app, administrator, Id(path_id(id)?)).await?;
         }
         ["connections", id, "disconnect"] => {
-            actions::disconnect(app, who, Id(path_id(id)?)).await?;
+            actions::disconnect(app, administrator, Id(path_id(id)?)).await?;
         }
         ["instances", "remove"] => {
             let [class, name] =
                 ["class", "name"].map(|field| form.0.text(field).unwrap_or_default().to_owned());
-            admin::instances::remove_instance(app, who, Pair(class, name)).await?;
+            admin::instances::remove_instance(app, administrator, Pair(class, name)).await?;
         }
         ["apps"] => {
-            let made =
+            let created =
                 apps::create(app, caller, body(&json!({ "name": form.field("name") }))?).await?;
-            who.audit_change(&creation("create app", None, &made.data()));
+            administrator.audit_change(&creation("create app", None, &created.data()));
         }
         ["apps", id, "keys"] => {
             let patterns = form.field("patterns").map(|text| {
@@ -177,34 +183,39 @@ async fn change(
             let key = apps::create_key(app.clone(), caller, Id(path_id(id)?), body(&request)?)
                 .await?
                 .data();
-            who.audit_change(&creation("create app key", Some(id), &key));
+            administrator.audit_change(&creation("create app key", Some(id), &key));
 
             let page =
                 json!({ "view": "new-key", "title": "New key", "key": key, "back": form.back() });
-            return Ok(respond(&app, StatusCode::CREATED, Some(&who), page));
+            return Ok(respond(
+                &app,
+                StatusCode::CREATED,
+                Some(&administrator),
+                page,
+            ));
         }
         ["apps", id, "keys", key, "revoke"] => {
             apps::revoke_key(app, caller, Pair(path_id(id)?, key.to_owned())).await?;
-            who.audit("revoke app key", &key);
+            administrator.audit("revoke app key", &key);
         }
         ["apps", id, "remove"] => {
             apps::remove(app, caller, Id(path_id(id)?)).await?;
-            who.audit("remove app", &id);
+            administrator.audit("remove app", &id);
             return Ok(Redirect::to("/console/apps").into_response());
         }
         ["playground" | "conversations", ..] | ["tasks", _, "answer"] => {
-            return Box::pin(converse(&app, &who, path, form)).await;
+            return Box::pin(converse(&app, &administrator, path, form)).await;
         }
-        _ => return Box::pin(change_account(app, who, path, form)).await,
+        _ => return Box::pin(change_account(app, administrator, path, form)).await,
     }
 
     Ok(Redirect::to(form.back()).into_response())
 }
 
-/// Messages, answers and stops.
+/// Handles the forms that send a message, answer a question or stop a conversation.
 async fn converse(
     app: &App,
-    who: &Administrator,
+    administrator: &Administrator,
     path: &[&str],
     form: &Form,
 ) -> Result<Response, Refused> {
@@ -212,15 +223,23 @@ async fn converse(
     let text = |name| form.0.text(name).unwrap_or_default().replace("\r\n", "\n");
     match *path {
         ["playground"] => {
-            let id = chat::begin(app, who, text("capability").trim(), &text("message")).await?;
+            let id = chat::begin(
+                app,
+                administrator,
+                text("capability").trim(),
+                &text("message"),
+            )
+            .await?;
             return Ok(Redirect::to(&format!("/console/conversations/{id}")).into_response());
         }
-        ["conversations", id] => chat::send(app, who, path_id(id)?, &text("message")).await?,
-        ["conversations", id, "stop"] => chat::stop(app, who, path_id(id)?).await?,
+        ["conversations", id] => {
+            chat::send(app, administrator, path_id(id)?, &text("message")).await?
+        }
+        ["conversations", id, "stop"] => chat::stop(app, administrator, path_id(id)?).await?,
         ["tasks", id, "answer"] => {
             task::answer(
                 app,
-                who,
+                administrator,
                 path_id(id)?,
                 &text("question"),
                 text("value").trim(),
@@ -233,10 +252,11 @@ async fn converse(
     Ok(Redirect::to(form.back()).into_response())
 }
 
-/// The page that follows shows what became of a run.
+/// Pauses, resumes, runs or deletes a schedule. The result of a run is not reported here, because
+/// the next page shows it.
 async fn change_schedule(
     app: State,
-    who: Administrator,
+    administrator: Administrator,
     id: &str,
     verb: &str,
 ) -> Result<(), Refused> {
@@ -246,20 +266,25 @@ async fn change_schedule(
             let patch = Body(SchedulePatch {
                 paused: verb == "pause",
             });
-            actions::pause_schedule_by_id(app, who, id, patch).await?
+            actions::pause_schedule_by_id(app, administrator, id, patch).await?
         }
-        "run" => actions::run_schedule_by_id(app, who, id).await?,
-        "delete" => actions::remove_schedule_by_id(app, who, id).await?,
+        "run" => actions::run_schedule_by_id(app, administrator, id).await?,
+        "delete" => actions::remove_schedule_by_id(app, administrator, id).await?,
         _ => return Err(ErrorCode::RouteNotFound.into()),
     };
 
     Ok(())
 }
 
-async fn delete(app: State, who: &Administrator, list: &str, id: &str) -> Result<(), Refused> {
+async fn delete(
+    app: State,
+    administrator: &Administrator,
+    list: &str,
+    id: &str,
+) -> Result<(), Refused> {
     match list {
         "tasks" => {
-            let caller = who.standing_in_for(
+            let caller = administrator.standing_in_for(
                 app.core
                     .tasks
                     .queries
@@ -272,12 +297,12 @@ async fn delete(app: State, who: &Administrator, list: &str, id: &str) -> Result
         "agents" => {
             erasure::remove_agent(
                 app,
-                who.standing_in_for(path_id(id)?),
+                administrator.standing_in_for(path_id(id)?),
                 AgentInPath(path_id(id)?),
             )
             .await?
         }
-        _ if who.user().is_some() => return Err(ErrorCode::Forbidden.into()),
+        _ if administrator.user().is_some() => return Err(ErrorCode::Forbidden.into()),
         _ => erasure::remove_user(app, Operator, Id(path_id(id)?)).await?,
     };
 
@@ -286,56 +311,53 @@ async fn delete(app: State, who: &Administrator, list: &str, id: &str) -> Result
         "agents" => "delete agent",
         _ => "delete user",
     };
-    who.audit(action, &id);
+    administrator.audit(action, &id);
     Ok(())
 }
 
 /// Changes to agents and users, their credentials and their money.
 async fn change_account(
     app: State,
-    who: Administrator,
+    administrator: Administrator,
     path: &[&str],
     form: &Form,
 ) -> Result<Response, Refused> {
-    let as_operator = || {
-        who.user()
-            .map_or(Ok(Operator), |_| Err(ErrorCode::Forbidden))
+    let as_operator = || match administrator.user() {
+        None => Ok(Operator),
+        Some(_) => Err(ErrorCode::Forbidden),
     };
     let show_secret = |secret: &Value| {
         let page = json!({ "view": "new-secret", "title": "New credential", "secret": secret, "back": form.back() });
-        respond(&app, StatusCode::CREATED, Some(&who), page)
+        respond(&app, StatusCode::CREATED, Some(&administrator), page)
     };
 
     let labelled = || body(&json!({ "label": form.field("label") }));
     match *path {
         ["agents", id, "keys"] => {
-            let caller = who.standing_in_for(path_id(id)?);
+            let caller = administrator.standing_in_for(path_id(id)?);
             let issued =
                 keys::create_key(app.clone(), caller, AgentInPath(path_id(id)?), labelled()?)
                     .await?;
-            who.audit_change(&creation("create agent key", Some(id), &issued.data()));
+            administrator.audit_change(&creation("create agent key", Some(id), &issued.data()));
             return Ok(show_secret(&issued.data()["api_key"]));
         }
         ["agents", id, "keys", key, "revoke"] => {
             keys::revoke_key(
                 app,
-                who.standing_in_for(path_id(id)?),
+                administrator.standing_in_for(path_id(id)?),
                 Pair(path_id(id)?, path_id(key)?),
             )
             .await?;
-            who.audit("revoke agent key", &key);
+            administrator.audit("revoke agent key", &key);
         }
         ["agents", id, "end-users", "delete"] => {
-            let mut caller = who.standing_in_for(path_id(id)?);
+            let mut caller = administrator.standing_in_for(path_id(id)?);
             caller.principal.agent = Some(own_agent(&app, &caller, path_id(id)?).await?.id);
             let name = form.field("name").unwrap_or_default().to_owned();
 
-            // A mistyped name must not look like an erasure.
-            if erasure::remove_external_client(app, caller, Id(name))
-                .await?
-                .data()["found"]
-                == false
-            {
+            // A mistyped name must not look like a successful erasure.
+            let erased = erasure::remove_external_client(app, caller, Id(name)).await?;
+            if erased.data()["found"] == false {
                 return Err(Refusal::saying(
                     ErrorCode::NotFound,
                     "This agent has no data for that end user. Check the spelling of the name.",
@@ -343,12 +365,12 @@ async fn change_account(
                 .into());
             }
 
-            who.audit("delete an end user", &id);
+            administrator.audit("delete an end user", &id);
         }
         ["agents", id, "status"] => {
             let status = body(&json!({ "status": form.field("status") }))?;
             admin::set_agent_status(app, as_operator()?, AgentInPath(path_id(id)?), status).await?;
-            who.audit_change(&new_status("set agent status", id, form.field("status")));
+            administrator.audit_change(&new_status("set agent status", id, form.field("status")));
         }
         ["payment-channels", id, "resolve"] => {
             let operator = as_operator()?;
@@ -356,18 +378,18 @@ async fn change_account(
                 &json!({ "balance_a": form.field("balance_a"), "balance_b": form.field("balance_b") }),
             )?;
             payments::resolve(app, operator, Id(path_id(id)?), Key(None), balances).await?;
-            who.audit("resolve dispute", &id);
+            administrator.audit("resolve dispute", &id);
         }
         ["users"] => {
             let request = json!({ "name": form.field("name") });
-            let made = admin::create_user(app, as_operator()?, body(&request)?).await?;
-            who.audit_change(&creation("create user", None, &made.data()));
+            let created = admin::create_user(app, as_operator()?, body(&request)?).await?;
+            administrator.audit_change(&creation("create user", None, &created.data()));
         }
         ["users", id, "tokens"] => {
             let issued =
                 admin::create_token(app.clone(), as_operator()?, Id(path_id(id)?), labelled()?)
                     .await?;
-            who.audit_change(&creation("create token", Some(id), &issued.data()));
+            administrator.audit_change(&creation("create token", Some(id), &issued.data()));
             return Ok(show_secret(&issued.data()["token"]));
         }
         [
@@ -387,12 +409,12 @@ async fn change_account(
                 options,
             )
             .await?;
-            who.audit("revoke token", &token);
+            administrator.audit("revoke token", &token);
         }
         ["users", id, status @ ("active" | "suspended")] => {
             let status = body(&json!({ "status": status }))?;
             admin::set_user_status(app, as_operator()?, Id(path_id(id)?), status).await?;
-            who.audit_change(&new_status("set user status", id, path.last().copied()));
+            administrator.audit_change(&new_status("set user status", id, path.last().copied()));
         }
         _ => return Err(ErrorCode::RouteNotFound.into()),
     }
@@ -400,11 +422,11 @@ async fn change_account(
     Ok(Redirect::to(form.back()).into_response())
 }
 
-fn creation(action: &'static str, owner: Option<&str>, made: &Value) -> Change {
+fn creation(action: &'static str, owner: Option<&str>, created: &Value) -> Change {
     Change {
         action,
         id: owner.map(str::to_owned),
-        created: created_id(made),
+        created: created_id(created),
         ..Change::default()
     }
 }
@@ -419,7 +441,8 @@ fn new_status(action: &'static str, id: &str, status: Option<&str>) -> Change {
     }
 }
 
-/// Reads fields as the endpoint reads its body, with the same errors.
+/// Parses fields in the same way as the REST endpoint parses its body, so that the errors are the
+/// same.
 fn body<T: DeserializeOwned>(fields: &Value) -> Result<Body<T>, Refusal> {
     read_body(fields.to_string().as_bytes(), usize::MAX).map(Body)
 }

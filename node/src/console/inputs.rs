@@ -1,12 +1,12 @@
-//! Describes a typed input for the playground: its fields, and an example to edit.
+//! Describes a capability's input schema for the playground: its fields, and an example to edit.
 
 use muster_protocol::agents::input_schemas::InputSchema;
 use serde_json::{Map, Value, json};
 
-/// A schema may refer to itself.
+/// Limits the depth of an example, because a schema may refer to itself.
 const DEPTH_MAX: usize = 4;
-/// Each field may refer to an object with as many fields, so an example could grow with their
-/// power.
+/// Limits the size of an example. Each field may refer to an object with many more fields, so the
+/// size could grow exponentially.
 const VALUES_MAX: usize = 200;
 
 pub fn describe(InputSchema { capability, schema }: &InputSchema) -> Value {
@@ -32,7 +32,8 @@ pub fn describe(InputSchema { capability, schema }: &InputSchema) -> Value {
     })
 }
 
-/// What a reference stands for, or the first of several alternatives that is not `null`.
+/// Picks the first alternative (`anyOf`, `oneOf` or `allOf`) that is not `null`, and follows its
+/// `$ref` if it has one.
 fn resolved<'a>(schema: &'a Value, root: &'a Value) -> &'a Value {
     let alternatives = ["anyOf", "oneOf", "allOf"]
         .into_iter()
@@ -74,15 +75,15 @@ fn type_of(schema: &Value) -> String {
     }
 }
 
-fn example(given: &Value, root: &Value, depth: usize, values_left: &mut usize) -> Value {
-    let schema = resolved(given, root);
-    let named = [
-        given["examples"].get(0),
-        given.get("default"),
+fn example(unresolved: &Value, root: &Value, depth: usize, values_left: &mut usize) -> Value {
+    let schema = resolved(unresolved, root);
+    let suggested_values = [
+        unresolved["examples"].get(0),
+        unresolved.get("default"),
         schema.get("const"),
         schema["enum"].get(0),
     ];
-    if let Some(value) = named.into_iter().flatten().next() {
+    if let Some(value) = suggested_values.into_iter().flatten().next() {
         return value.clone();
     }
 

@@ -1,9 +1,9 @@
-//! The socket that keeps a page current: the node renders the page's live part again, and sends it
-//! if it has changed.
+//! The WebSocket that keeps a console page up to date. The node periodically renders the page's
+//! live part again, and sends the HTML if it has changed.
 //!
-//! Rendering on a timer, rather than on events, makes the cost independent of the fleet's traffic
-//! and adds nothing to the paths of chunks and messages. The pause grows with the time that a
-//! rendering takes.
+//! Rendering on a timer, rather than on events, makes the cost independent of the traffic, and adds
+//! no work to the delivery of chunks and messages. The slower a page renders, the longer the pause
+//! between renderings.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -33,9 +33,11 @@ use crate::http::upgrade::{not_an_upgrade, open_for};
 use crate::rest::admin::administrator::Administrator;
 
 pub const PATH: &str = "/console/live";
-/// Per token and node. Hidden tabs close their socket.
+/// The maximum number of live pages per token on one node. Hidden tabs close their socket, so they
+/// do not count.
 const PAGES_MAX: usize = 32;
-/// Keeps an open page at 0.4% of a core.
+/// The pause is this many times as long as the rendering took, so an open page uses at most 0.4% of
+/// a core.
 const PAUSE_PER_COST: u64 = 250;
 const PAUSE_MIN: Duration = Duration::from_secs(1);
 const PAUSE_MAX: Duration = Duration::from_secs(60);
@@ -56,26 +58,30 @@ pub async fn connect<B>(
     peer: Peer,
 ) -> Result<Response<Body>, Refusal> {
     session::check_origin(request.headers(), request.uri())?;
-    let from = client_address(peer.address, request.headers(), &app.trusted_proxies);
+    let client_ip = client_address(peer.address, request.headers(), &app.trusted_proxies);
     let session = Session::of(&app, request.headers()).ok_or(ErrorCode::Unauthenticated)?;
-    let who = session.authenticate(&app, from, Scope::Read).await?;
+    let administrator = session.authenticate(&app, client_ip, Scope::Read).await?;
     let params = Params::parse(request.uri().query().unwrap_or_default()).ok();
-    let page = params.and_then(|params| params.text("page")?.parse().ok());
-    let page = page
-        .filter(|_| not_an_upgrade(&request).is_none())
-        .ok_or(ErrorCode::MalformedRequest)?;
+    let page: Option<Uri> = params.and_then(|params| params.text("page")?.parse().ok());
+    let Some(page) = page else {
+        return Err(ErrorCode::MalformedRequest.into());
+    };
+    if not_an_upgrade(&request).is_some() {
+        return Err(ErrorCode::MalformedRequest.into());
+    }
     if app.core.is_draining() {
         return Err(ErrorCode::Draining.into());
     }
 
-    let principal = session.limit(who.caller().principal.clone());
-    // Counted under an id of their own, apart from the token's other sockets.
-    let pages_of_token =
+    let principal = session.limit(administrator.caller().principal.clone());
+    // The credential's id is inverted to get a separate counter, so that pages do not count against
+    // the token's other sockets.
+    let page_counter_id =
         CredentialId::from_bytes(principal.credential.as_bytes().map(|byte| !byte));
-    let place = app
+    let connection_permit = app
         .core
         .connections
-        .place(pages_of_token, PAGES_MAX)
+        .place(page_counter_id, PAGES_MAX)
         .ok_or(ErrorCode::LimitReached)?;
 
     Ok(open_for(
@@ -87,9 +93,9 @@ pub async fn connect<B>(
                 sink,
                 life: Arc::new(PeerLiveness::new(app.core.environment.monotonic_ms())),
                 closed: CancellationToken::new(),
-                _place: place,
+                _place: connection_permit,
                 app,
-                who,
+                who: administrator,
                 page,
             });
             let weak: Weak<LivePage> = Arc::downgrade(&live);
@@ -109,11 +115,12 @@ pub async fn connect<B>(
 }
 
 impl LivePage {
-    /// A rendering is never cancelled: its query would run on, after giving up its lock to the
-    /// next.
+    /// Renders and sends the page until the socket closes. A rendering in progress is never
+    /// cancelled, because its database query would keep running after the lock had passed to the
+    /// next query.
     async fn keep_current(&self) -> Result<(), Refusal> {
         let clock = &self.app.core.environment;
-        let mut shown = String::new();
+        let mut last_sent_html = String::new();
         let mut pause = PAUSE_MIN;
         while !self.closed.is_cancelled() {
             let started_us = clock.monotonic_us();
@@ -121,17 +128,17 @@ impl LivePage {
                 .await
                 .map_err(|refused| refused.0)?;
             let html = templates::render("live.html", Some(&self.who), page)?;
-            if html != shown {
+            if html != last_sent_html {
                 self.sink
                     .write(Class::Snapshot, &[encoder::text(html.as_bytes())]);
-                shown = html;
+                last_sent_html = html;
             }
 
             // The pause grows only gradually, because a slow rendering may merely have waited for a
             // node that has just died.
-            let wanted =
+            let target_pause =
                 Duration::from_micros((clock.monotonic_us() - started_us) * PAUSE_PER_COST);
-            pause = wanted.min(pause * 2).clamp(PAUSE_MIN, PAUSE_MAX);
+            pause = target_pause.min(pause * 2).clamp(PAUSE_MIN, PAUSE_MAX);
             self.closed
                 .run_until_cancelled(tokio::time::sleep(pause))
                 .await;

@@ -1,5 +1,5 @@
-//! The console at `/console`: pages rendered on the node, and kept current over a WebSocket
-//! ([`live`]).
+//! The web console at `/console`. Its pages are rendered on the node, and kept up to date over a
+//! WebSocket ([`live`]).
 //!
 //! Pages show what the admin endpoints return and forms call those endpoints' handlers, so both
 //! have the same access rules. Links and forms work without the script.
@@ -102,14 +102,15 @@ pub fn routes(routes: Routes) -> Routes {
                     .unwrap_or_else(|refusal| handshake::refused(&refusal))
             });
 
-    // Metrics name each page by its path.
-    let routes = routes.area("/", Needs::PLAIN).route("/", any(boxed(root)));
-    pages.into_iter().fold(routes, |routes, (path, page)| {
-        routes.area(path, needs).route(path, page)
-    })
+    // Each page is its own area, so that metrics name it by its path.
+    let mut routes = routes.area("/", Needs::PLAIN).route("/", any(boxed(root)));
+    for (path, page) in pages {
+        routes = routes.area(path, needs).route(path, page);
+    }
+    routes
 }
 
-/// Leads browsers to the console. Programs get a 404, as for any other unknown path.
+/// Redirects browsers to the console. Programs get a 404, as for any other unknown path.
 async fn root(head: Parts) -> Response {
     if header(&head.headers, &header::ACCEPT)
         .is_some_and(|accepted| accepted.starts_with("text/html"))
@@ -145,22 +146,22 @@ async fn page(app: State, origin: Origin, head: Parts) -> Response {
         );
     };
 
-    let who = match session
+    let administrator = match session
         .authenticate(&app, origin.address, Scope::Read)
         .await
     {
-        Ok(who) => who,
+        Ok(administrator) => administrator,
         Err(refusal) => return refused(&app, None, &refusal, address),
     };
-    match pages::load(&app, &who, &head.uri).await {
+    match pages::load(&app, &administrator, &head.uri).await {
         Ok(mut page) => {
             page["unused"] = app.admin.unused_lists().await.unwrap_or_default().into();
-            respond(&app, StatusCode::OK, Some(&who), page)
+            respond(&app, StatusCode::OK, Some(&administrator), page)
         }
         Err(Refused(refusal)) if refusal.field.is_some() => {
-            refused(&app, Some(&who), &refusal, head.uri.path())
+            refused(&app, Some(&administrator), &refusal, head.uri.path())
         }
-        Err(Refused(refusal)) => refused(&app, Some(&who), &refusal, "/console"),
+        Err(Refused(refusal)) => refused(&app, Some(&administrator), &refusal, "/console"),
     }
 }
 
@@ -173,28 +174,33 @@ async fn stream(
     Params(params): Params<ReadParams>,
 ) -> Result<Response, Refused> {
     let session = Session::of(&app, &head.headers).ok_or(ErrorCode::Unauthenticated)?;
-    let who = session
+    let administrator = session
         .authenticate(&app, origin.address, Scope::Read)
         .await?;
-    let caller = who.standing_in_for(app.core.tasks.queries.get(id).await?.client);
+    let caller = administrator.standing_in_for(app.core.tasks.queries.get(id).await?.client);
     let (task, roles) = tasks::visible(&app, &caller, id).await?;
     let mut principal = session.limit(caller.principal);
 
-    // `read` alone can fetch the same chunks as JSON.
+    // Adding `connect` grants no more data, because `read` alone can fetch the same chunks as JSON.
     principal.scopes = Scopes::of(&[Scope::Read, Scope::Connect]);
 
-    // The owner of a provider reads as that agent.
+    // A user who owns only the task's provider reads the stream as that agent.
     if !roles.contains(&tasks::Role::Client) {
         principal.agent = Some(task.provider);
     }
     streams::read_for(&app, &principal.into(), &origin, &head.headers, id, &params).await
 }
 
-/// Says what went wrong, above the sign-in form if nobody is signed in.
-fn refused(app: &App, who: Option<&Administrator>, refusal: &Refusal, back: &str) -> Response {
+/// Renders an error page. If nobody is signed in, the error appears above the sign-in form.
+fn refused(
+    app: &App,
+    administrator: Option<&Administrator>,
+    refusal: &Refusal,
+    back: &str,
+) -> Response {
     let status = StatusCode::from_u16(refusal.code.http_status())
         .unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
-    let (view, title) = if who.is_some() {
+    let (view, title) = if administrator.is_some() {
         ("problem", "The request failed")
     } else {
         ("sign-in", "Sign in")
@@ -211,7 +217,7 @@ fn refused(app: &App, who: Option<&Administrator>, refusal: &Refusal, back: &str
     respond(
         app,
         status,
-        who,
+        administrator,
         json!({ "view": view, "title": title, "problem": problem, "back": back }),
     )
 }
@@ -219,11 +225,11 @@ fn refused(app: &App, who: Option<&Administrator>, refusal: &Refusal, back: &str
 fn respond(
     app: &App,
     status: StatusCode,
-    who: Option<&Administrator>,
+    administrator: Option<&Administrator>,
     mut page: Value,
 ) -> Response {
-    // Scripts need a nonce and not `'self'`, because hosted agents can serve scripts from this
-    // origin.
+    // Scripts are allowed by nonce rather than by `'self'`, because hosted agents can serve scripts
+    // from this origin.
     let nonce = hex(&app.core.environment.random::<12>());
     let policy = format!(
         "default-src 'none'; script-src 'nonce-{nonce}'; style-src 'nonce-{nonce}'; img-src data:; connect-src 'self'; \
@@ -232,7 +238,7 @@ fn respond(
 
     page["nonce"] = nonce.into();
     let (Ok(html), Ok(policy)) = (
-        templates::render("layout.html", who, page),
+        templates::render("layout.html", administrator, page),
         HeaderValue::try_from(policy),
     ) else {
         return Refused::from(ErrorCode::Internal).into_response();

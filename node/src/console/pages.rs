@@ -1,5 +1,5 @@
-//! Loads what each page shows. A page is a `view`, a `title`, the view's own data, and `sections`,
-//! which are tables.
+//! Loads the data of each console page as JSON for the templates. A page has a `view` (which
+//! template to show), a `title`, the view's own data, and `sections`, each of which is a table.
 
 use http::Uri;
 use muster_actors::ports::store::{COUNTED_MAX, Page, PageRequest};
@@ -29,15 +29,18 @@ use crate::rest::common::extract::Pair;
 use crate::rest::common::extract::{PageParams, read_query};
 use crate::rest::common::operator::path_id;
 
-/// Rows of a table that shares its page with others.
+/// The number of rows in a table that shares its page with other tables.
 const EXCERPT_ROWS: usize = 10;
-/// Queues that are searched for those in which tasks wait.
+/// How many queues the overview checks for waiting tasks.
 const QUEUES_MAX: usize = 10_000;
 
 type Loaded = Result<Value, Refused>;
 
-pub async fn load(app: &App, who: &Administrator, uri: &Uri) -> Loaded {
-    let pages = Pages { app, who };
+pub async fn load(app: &App, administrator: &Administrator, uri: &Uri) -> Loaded {
+    let pages = Pages {
+        app,
+        who: administrator,
+    };
     let query = read_query::<ListQuery>(uri)?;
     let path: Vec<&str> = uri
         .path()
@@ -49,21 +52,29 @@ pub async fn load(app: &App, who: &Administrator, uri: &Uri) -> Loaded {
         [] | ["sign-in"] => Box::pin(pages.overview()).await?,
         ["search"] => pages.search(&query).await?,
         ["try"] => json!({ "view": "try", "title": "Try it" }),
-        ["bulk"] => Box::pin(bulk::page(app, who, uri)).await?,
-        ["usage"] => Box::pin(usage::page(app, who, uri)).await?,
+        ["bulk"] => Box::pin(bulk::page(app, administrator, uri)).await?,
+        ["usage"] => Box::pin(usage::page(app, administrator, uri)).await?,
         ["users"] => pages.users(&query).await?,
         ["nodes"] => pages.nodes().await?,
         ["agents", id] => Box::pin(pages.agent(path_id(id)?)).await?,
         ["tasks"] => Box::pin(pages.tasks(query, uri)).await?,
-        ["tasks", id] => Box::pin(task::page(app, who, path_id(id)?)).await?,
+        ["tasks", id] => Box::pin(task::page(app, administrator, path_id(id)?)).await?,
         ["tasks", id, "steps"] => {
-            Box::pin(steps::list(app, who, path_id(id)?, query.cursor)).await?
+            Box::pin(steps::list(app, administrator, path_id(id)?, query.cursor)).await?
         }
         ["tasks", id, "steps", number] => {
-            Box::pin(steps::page(app, who, path_id(id)?, path_id(number)?)).await?
+            Box::pin(steps::page(
+                app,
+                administrator,
+                path_id(id)?,
+                path_id(number)?,
+            ))
+            .await?
         }
-        ["conversations", id] => Box::pin(chat::page(app, who, path_id(id)?, query.cursor)).await?,
-        ["playground"] => chat::playground(app, who, query.capability.as_deref()).await?,
+        ["conversations", id] => {
+            Box::pin(chat::page(app, administrator, path_id(id)?, query.cursor)).await?
+        }
+        ["playground"] => chat::playground(app, administrator, query.capability.as_deref()).await?,
         ["messages", id] => pages.message(path_id(id)?).await?,
         ["apps", id] => pages.app(path_id(id)?).await?,
         ["instances", "show"] => {
@@ -76,7 +87,7 @@ pub async fn load(app: &App, who: &Administrator, uri: &Uri) -> Loaded {
                 .into_iter()
                 .find(|listing| listing.name == name)
                 .ok_or(ErrorCode::NotFound)?;
-            let mut rows = query.run(app, who, listing).await?;
+            let mut rows = query.run(app, administrator, listing).await?;
             if listing.list == admin::QUEUES.list {
                 pages.add_idle_queues(&query, &mut rows).await?;
             }
@@ -91,7 +102,7 @@ pub async fn load(app: &App, who: &Administrator, uri: &Uri) -> Loaded {
         .flatten()
         .any(|section| section["list"]["name"] == "queues")
     {
-        page["pauses"] = Box::pin(rules::pauses(app, who)).await?;
+        page["pauses"] = Box::pin(rules::pauses(app, administrator)).await?;
     }
 
     page["area"] = path.first().copied().unwrap_or_default().into();
@@ -157,7 +168,8 @@ impl Pages<'_> {
         )
     }
 
-    /// Adds the capabilities that have workers and no open task, if the list is whole.
+    /// Adds rows for the capabilities that have workers but no open task. It does so only if the
+    /// whole list fits on one page and is not filtered by agent.
     async fn add_idle_queues(
         &self,
         query: &ListQuery,
@@ -182,27 +194,28 @@ impl Pages<'_> {
                 .is_none_or(|text| name.contains(&normalized(text)))
         });
 
-        rows.items.extend(pools.into_values().map(
-            |PoolRow {
-                 capability,
-                 workers,
-                 free_slots,
-                 names,
-                 ..
-             }| {
-                Json::of(&QueueRow {
-                    capability,
-                    workers,
-                    free_slots,
-                    worker_names: names,
-                    ..QueueRow::default()
-                })
-            },
-        ));
+        for pool in pools.into_values() {
+            let PoolRow {
+                capability,
+                workers,
+                free_slots,
+                names,
+                ..
+            } = pool;
+            rows.items.push(Json::of(&QueueRow {
+                capability,
+                workers,
+                free_slots,
+                worker_names: names,
+                ..QueueRow::default()
+            }));
+        }
+
         Ok(())
     }
 
-    /// The queues with waiting tasks: those without workers first, and then by their oldest wait.
+    /// Returns the table of queues with waiting tasks. Queues without workers come first, followed
+    /// by those that have waited longest.
     async fn waiting_queues(&self) -> Loaded {
         let all = PageRequest {
             limit: QUEUES_MAX,
@@ -254,10 +267,10 @@ impl Pages<'_> {
         } else {
             Value::Null
         };
-        let troubles = [queues, alerts]
+        let problem_sections = [queues, alerts]
             .into_iter()
             .filter(|section| !section["rows"][0].is_null());
-        let sections: Vec<Value> = troubles.chain([tasks]).collect();
+        let sections: Vec<Value> = problem_sections.chain([tasks]).collect();
         let charts = charts(&self.app.admin.last_hour(self.who.user()).await?);
         let is_exposed = self.who.user().is_none() && self.app.config.is_open_to_strangers();
         let warning = is_exposed.then(|| OPEN_REGISTRATION.join(" "));
@@ -309,11 +322,11 @@ impl Pages<'_> {
     }
 
     async fn agent(&self, id: AgentId) -> Loaded {
-        let of_agent = ListQuery {
+        let agent_query = ListQuery {
             agent_id: Some(id.to_string()),
             ..ListQuery::default()
         };
-        let agent = self.row(&admin::AGENTS, of_agent.clone()).await?;
+        let agent = self.row(&admin::AGENTS, agent_query.clone()).await?;
         let mut sections = Vec::new();
         for listing in [
             &admin::CONNECTIONS,
@@ -322,7 +335,7 @@ impl Pages<'_> {
             &admin::BALANCES,
             &admin::KEYS,
         ] {
-            sections.push(self.excerpt(listing, of_agent.clone()).await?);
+            sections.push(self.excerpt(listing, agent_query.clone()).await?);
         }
 
         Ok(json!({ "view": "agent", "title": "Agent", "agent": agent, "sections": sections }))

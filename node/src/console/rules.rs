@@ -1,4 +1,5 @@
-//! Pauses and resumes queues, and deletes rules. A pause is a rule with a name of its own.
+//! The console's forms that pause and resume queues, and delete rules. A pause is stored as a rule
+//! named `pause:<capability>` that allows no running tasks.
 
 use muster_actors::ports::store::PageRequest;
 use muster_protocol::admin::stored::StoredRow;
@@ -16,15 +17,14 @@ use crate::rest::admin::administrator::Administrator;
 use crate::rest::common::operator::path_id;
 use crate::rest::rules::owner_for;
 
-/// What the name of a pause has before its capability.
 const PAUSE: &str = "pause:";
 const PAUSES_MAX: usize = 200;
 
-/// By capability, the fields of the form that ends its pause.
-pub async fn pauses(app: &App, who: &Administrator) -> Result<Value, Refused> {
+/// Returns, for each paused capability, the fields of the form that resumes it.
+pub async fn pauses(app: &App, administrator: &Administrator) -> Result<Value, Refused> {
     let filter = Filter {
         text: Some(PAUSE.into()),
-        ..Filter::all(who.user())
+        ..Filter::all(administrator.user())
     };
     let rows = app
         .admin
@@ -43,10 +43,10 @@ pub async fn pauses(app: &App, who: &Administrator) -> Result<Value, Refused> {
             return None;
         };
 
-        let capability = view
-            .name
-            .strip_prefix(PAUSE)
-            .filter(|_| view.rule.running == Some(0))?;
+        let capability = view.name.strip_prefix(PAUSE)?;
+        if view.rule.running != Some(0) {
+            return None;
+        }
         Some((
             capability.to_owned(),
             json!({ "name": view.name, "owner": view.owner_id }),
@@ -57,14 +57,17 @@ pub async fn pauses(app: &App, who: &Administrator) -> Result<Value, Refused> {
 
 pub async fn change(
     app: &App,
-    who: &Administrator,
+    administrator: &Administrator,
     verb: &str,
     form: &Form,
 ) -> Result<(), Refused> {
-    let owner = match form.field("owner").filter(|_| who.user().is_none()) {
-        Some(id) => app.core.accounts.user(path_id(id)?).await?.id,
-        None => owner_for(app, who.caller()).await?,
+    // Only the operator may change the rules of another user.
+    let is_operator = administrator.user().is_none();
+    let owner = match form.field("owner") {
+        Some(id) if is_operator => app.core.accounts.user(path_id(id)?).await?.id,
+        _ => owner_for(app, administrator.caller()).await?,
     };
+
     match verb {
         "pause" => {
             let capability = form.field(CAPABILITY).ok_or_else(|| {
@@ -74,12 +77,12 @@ pub async fn change(
             let name = format!("{PAUSE}{capability}");
             let rule = Rule::pause(Some(Tags::from_iter([(CAPABILITY.into(), capability)])));
             app.core.rules.set(owner, name.clone(), rule).await?;
-            who.audit("set rule", &name);
+            administrator.audit("set rule", &name);
         }
         "delete" => {
             let name = form.0.text("name").unwrap_or_default();
             app.core.rules.delete(owner, name.into()).await?;
-            who.audit("delete rule", &name);
+            administrator.audit("delete rule", &name);
         }
         _ => return Err(ErrorCode::RouteNotFound.into()),
     }

@@ -1,7 +1,8 @@
-//! The console's cookie, and the origin check that goes with it.
+//! The console's session cookie, and the origin check that protects it from cross-site requests.
 //!
-//! The cookie is the token and an expiry, encrypted under a key that all nodes share. It thus works
-//! behind any load balancer, ends when the token is revoked, and is of no use against the API.
+//! The cookie holds the token and an expiry time, encrypted with a key that all nodes share. The
+//! session therefore works behind any load balancer and ends when the token is revoked. The cookie
+//! cannot be used to call the API.
 
 use std::net::IpAddr;
 
@@ -53,18 +54,19 @@ impl Session {
         Self::unseal(app, values.next()?)
     }
 
-    /// The session in a link of `muster dev`.
+    /// Reads the session from a sign-in link that `muster dev` printed.
     pub fn of_link(app: &App, request: &Parts) -> Option<Self> {
-        // Another site must not sign its visitors in as somebody else.
-        let is_followed = request
+        // The link must be opened directly. Otherwise another site could sign its visitors in as
+        // someone else.
+        let is_from_web_page = request
             .headers
             .get("sec-fetch-site")
             .is_some_and(|site| site != "none");
-        let sealed = request
-            .uri
-            .query()?
-            .strip_prefix(LINK_QUERY)
-            .filter(|_| !is_followed)?;
+        if is_from_web_page {
+            return None;
+        }
+
+        let sealed = request.uri.query()?.strip_prefix(LINK_QUERY)?;
         Self::unseal(app, sealed.as_bytes())
     }
 
@@ -104,7 +106,7 @@ impl Session {
     /// The `Set-Cookie` value for a sign-in request with these headers.
     pub fn cookie(&self, app: &App, headers: &HeaderMap) -> Option<String> {
         let value = self.seal(app)?;
-        // The origin shows HTTPS even where TLS ends at a load balancer.
+        // `Origin` shows that the browser uses HTTPS even if a load balancer terminates TLS.
         let secure = if header(headers, &ORIGIN).is_some_and(|origin| origin.starts_with("https:"))
         {
             "; Secure"
@@ -120,13 +122,14 @@ impl Session {
     pub async fn authenticate(
         &self,
         app: &App,
-        from: IpAddr,
+        client_ip: IpAddr,
         scope: Scope,
     ) -> Result<Administrator, Refusal> {
-        Administrator::authenticate(app, Some(&self.token), from, scope).await
+        Administrator::authenticate(app, Some(&self.token), client_ip, scope).await
     }
 
-    /// Makes a connection end with this session at the latest.
+    /// Returns the principal with an expiry no later than this session's, so that its connections
+    /// end with the session.
     pub fn limit(&self, principal: Principal) -> Principal {
         let expires_at = principal
             .expires_at
@@ -150,17 +153,17 @@ fn key(app: &App) -> Option<LessSafeKey> {
         .map(LessSafeKey::new)
 }
 
-/// Admits only the console's own pages, whatever `http.origins` allows. Pages of hosted agents
-/// share its host, but are sandboxed and so have the origin `null`.
+/// Accepts only requests from the console's own pages, regardless of `http.origins`. Pages of
+/// hosted agents have the same host, but they are sandboxed and so have the origin `null`.
 pub fn check_origin(headers: &HeaderMap, uri: &Uri) -> Result<(), Refusal> {
     let host = header(headers, &HOST).or_else(|| uri.authority().map(http::uri::Authority::as_str));
     let origin = header(headers, &ORIGIN).and_then(|origin| origin.split_once("://"));
 
-    // Browsers that send this also tell HTTP from HTTPS on the same host.
-    let is_foreign = headers
+    // Where browsers send this header, it also distinguishes HTTP from HTTPS on the same host.
+    let is_cross_origin = headers
         .get("sec-fetch-site")
         .is_some_and(|site| site != "same-origin");
-    if !is_foreign
+    if !is_cross_origin
         && origin
             .zip(host)
             .is_some_and(|((_, origin), host)| origin.eq_ignore_ascii_case(host))

@@ -1,4 +1,4 @@
-//! The pages of a task's steps: all of them, and one with its result.
+//! The console pages that list a task's steps, and that show one step with its result.
 
 use muster_actors::tasks::access::Inspector;
 use muster_protocol::base::ids::TaskId;
@@ -13,9 +13,14 @@ use crate::rest::common::extract::PageParams;
 use crate::rest::tasks::steps::page_of;
 use crate::rest::tasks::{self, Role};
 
-/// The task, and whether the caller may retry it.
-async fn load(app: &App, who: &Administrator, id: TaskId) -> Result<(Task, bool), Refused> {
-    let caller = who.standing_in_for(app.core.tasks.queries.get_without_input(id).await?.client);
+/// Loads the task. Also returns whether the caller may retry it.
+async fn load(
+    app: &App,
+    administrator: &Administrator,
+    id: TaskId,
+) -> Result<(Task, bool), Refused> {
+    let caller =
+        administrator.standing_in_for(app.core.tasks.queries.get_without_input(id).await?.client);
     let (task, roles) = tasks::visible(app, &caller, id).await?;
     let may_retry = roles.contains(&Role::Client)
         && matches!(task.status, TaskStatus::Failed | TaskStatus::Cancelled);
@@ -24,11 +29,11 @@ async fn load(app: &App, who: &Administrator, id: TaskId) -> Result<(Task, bool)
 
 pub async fn list(
     app: &App,
-    who: &Administrator,
+    administrator: &Administrator,
     id: TaskId,
     cursor: Option<String>,
 ) -> Result<Value, Refused> {
-    let (task, _) = load(app, who, id).await?;
+    let (task, _) = load(app, administrator, id).await?;
     let page = page_of(
         app,
         &task,
@@ -36,7 +41,9 @@ pub async fn list(
             limit: Some(app.config.limits.page_items_max),
             cursor,
         },
-        who.user().map_or(Inspector::Operator, Inspector::User),
+        administrator
+            .user()
+            .map_or(Inspector::Operator, Inspector::User),
     )
     .await?;
 
@@ -48,12 +55,14 @@ pub async fn list(
 
 pub async fn page(
     app: &App,
-    who: &Administrator,
+    administrator: &Administrator,
     id: TaskId,
     number: u32,
 ) -> Result<Value, Refused> {
-    let (task, may_retry) = load(app, who, id).await?;
-    let inspector = who.user().map_or(Inspector::Operator, Inspector::User);
+    let (task, may_retry) = load(app, administrator, id).await?;
+    let inspector = administrator
+        .user()
+        .map_or(Inspector::Operator, Inspector::User);
     let detail = app.core.tasks.steps.get(&task, number, inspector).await?;
     Ok(json!({
         "view": "step", "title": "Step", "sections": [], "task_id": id, "may_retry": may_retry,

@@ -1,4 +1,4 @@
-//! The page of one task, and its form for answers.
+//! The console page of one task, and the form that answers the task's questions.
 
 use muster_actors::tasks::access::Requester;
 use muster_protocol::admin::stored::TaskRow;
@@ -22,15 +22,16 @@ use crate::typed_answer::read_answer;
 /// After a page has read this many timeline entries of child tasks, it omits the older children.
 const CHILD_ENTRIES_MAX: usize = 20_000;
 
-pub async fn page(app: &App, who: &Administrator, id: TaskId) -> Result<Value, Refused> {
-    let (report, task, roles) = report::load(app, who, id).await?;
+pub async fn page(app: &App, administrator: &Administrator, id: TaskId) -> Result<Value, Refused> {
+    let (report, task, roles) = report::load(app, administrator, id).await?;
     let children = with_periods(app, &report.children).await?;
-    let owner = app
-        .core
-        .streams
-        .owner(id)
-        .await?
-        .filter(|_| who.user().is_none());
+    // Only the operator may see which node writes the task's stream.
+    let stream_owner = app.core.streams.owner(id).await?;
+    let owner = if administrator.user().is_none() {
+        stream_owner
+    } else {
+        None
+    };
 
     let view = task.view();
     let usage = &report.usage;
@@ -40,7 +41,13 @@ pub async fn page(app: &App, who: &Administrator, id: TaskId) -> Result<Value, R
         .map(|(name, used)| format!("{name}: {used}"))
         .collect();
 
-    let link = |file: &StoredFile| json!({ "link": content::file_link(app, file.id, &file.name), "media_type": file.media_type, "size": file.size });
+    let link = |file: &StoredFile| {
+        json!({
+            "link": content::file_link(app, file.id, &file.name),
+            "media_type": file.media_type,
+            "size": file.size,
+        })
+    };
     let files: Vec<Value> = app
         .core
         .tasks
@@ -51,8 +58,8 @@ pub async fn page(app: &App, who: &Administrator, id: TaskId) -> Result<Value, R
         .map(link)
         .collect();
 
-    let own = report.row.payment.map(|_| &report.row);
-    let payments: Vec<_> = own
+    let own_payment = report.row.payment.map(|_| &report.row);
+    let payments: Vec<_> = own_payment
         .into_iter()
         .chain(report.priced_children.iter().rev())
         .collect();
@@ -118,13 +125,13 @@ async fn with_periods<'a>(
 
 pub async fn answer(
     app: &App,
-    who: &Administrator,
+    administrator: &Administrator,
     id: TaskId,
     question: &str,
-    typed: &str,
+    typed_text: &str,
 ) -> Result<(), Refused> {
     let tasks = &app.core.tasks;
-    let caller = who.standing_in_for(tasks.queries.get_without_input(id).await?.client);
+    let caller = administrator.standing_in_for(tasks.queries.get_without_input(id).await?.client);
     let requester = Requester::Account(&caller.principal);
     let task = tasks.access.as_client(requester, id).await?;
     let open = task.questions().find(|open| open.id == question);
@@ -135,7 +142,7 @@ pub async fn answer(
         )
     })?;
 
-    let value = read_answer(&Json::of(open).parse().unwrap_or_default(), typed);
+    let value = read_answer(&Json::of(open).parse().unwrap_or_default(), typed_text);
     let value = value.ok_or_else(|| {
         Refusal::invalid("The answer must be JSON that matches the schema of the question.")
     })?;
@@ -148,6 +155,6 @@ pub async fn answer(
         .replies
         .answer(requester, id, AnswersRequest::new(vec![answer]))
         .await?;
-    who.audit("answer question", &id);
+    administrator.audit("answer question", &id);
     Ok(())
 }

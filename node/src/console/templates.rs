@@ -42,12 +42,12 @@ static TEMPLATES: LazyLock<Result<Environment<'static>, minijinja::Error>> = Laz
 
 pub fn render(
     template: &str,
-    who: Option<&Administrator>,
+    administrator: Option<&Administrator>,
     mut page: Value,
 ) -> Result<String, Refusal> {
-    page["role"] = who
-        .map(|who| {
-            if who.user().is_some() {
+    page["role"] = administrator
+        .map(|administrator| {
+            if administrator.user().is_some() {
                 "user"
             } else {
                 "operator"
@@ -55,8 +55,8 @@ pub fn render(
         })
         .into();
 
-    page["may_change"] = who
-        .is_some_and(|who| who.caller().principal.scopes.allows(Scope::Write))
+    page["may_change"] = administrator
+        .is_some_and(|administrator| administrator.caller().principal.scopes.allows(Scope::Write))
         .into();
     let failed = |error: &minijinja::Error| {
         tracing::error!(%error, cause = ?std::error::Error::source(error), "cannot render a page of the console");

@@ -1,5 +1,5 @@
-//! Lays out the timeline of a task: one bar for each period, child task and step, on a common time
-//! axis.
+//! Lays out the timeline of a task on a common time axis. There is one bar for each child task,
+//! each step and each period (a span in which the task was queued, running or waiting).
 //!
 //! A bar consists of segments, so that the time spent waiting is distinct from the time spent
 //! working.
@@ -89,13 +89,13 @@ struct Bar {
 /// Returns the `rows` of the timeline in the order in which they started, and the `ticks` of its
 /// axis. `children` is ordered from newest to oldest.
 pub fn layout(report: &TaskReport, children: &[(&TaskRow, Vec<Period>)], now: Timestamp) -> Value {
-    let own: Vec<Segment> = report
+    let task_segments: Vec<Segment> = report
         .periods
         .iter()
         .map(|row| Segment::of(&row.period, now))
         .collect();
     let mut bars: Vec<Bar> = Vec::new();
-    for (row, segment) in report.periods.iter().zip(&own) {
+    for (row, segment) in report.periods.iter().zip(&task_segments) {
         let row = json!({ "period": row, "ms": row.duration_ms });
         bars.push(Bar {
             start: segment.start,
@@ -111,7 +111,7 @@ pub fn layout(report: &TaskReport, children: &[(&TaskRow, Vec<Period>)], now: Ti
             .map(|(child, periods)| child_bar(child, periods, now)),
     );
 
-    let own = without_overlaps(own);
+    let task_segments = without_overlaps(task_segments);
     let mut inherited = Vec::new();
     for step in &report.steps {
         // The row of a child task replaces the row of the call that created it.
@@ -126,7 +126,7 @@ pub fn layout(report: &TaskReport, children: &[(&TaskRow, Vec<Period>)], now: Ti
         if step.attempt.is_some() {
             bars.push(Bar {
                 start: step.started_at.unix_ms(),
-                segments: step_segments(step, &own),
+                segments: step_segments(step, &task_segments),
                 row,
             });
         } else {
@@ -138,11 +138,11 @@ pub fn layout(report: &TaskReport, children: &[(&TaskRow, Vec<Period>)], now: Ti
     }
 
     bars.sort_by_key(|bar| bar.start);
-    let first = bars.first().map_or(0, |bar| bar.start);
+    let start_ms = bars.first().map_or(0, |bar| bar.start);
     let total_ms = bars
         .iter()
         .flat_map(|bar| &bar.segments)
-        .map(|part| part.end - first)
+        .map(|part| part.end - start_ms)
         .fold(1, i64::max);
 
     let mut rows = inherited;
@@ -150,7 +150,7 @@ pub fn layout(report: &TaskReport, children: &[(&TaskRow, Vec<Period>)], now: Ti
         segments, mut row, ..
     } in bars
     {
-        row["segments"] = Value::Array(rectangles(segments, first, total_ms));
+        row["segments"] = Value::Array(rectangles(segments, start_ms, total_ms));
         rows.push(row);
     }
 

@@ -1,4 +1,5 @@
-//! The page that draws each meter by the day, and adds it up for each value of a tag.
+//! The console's usage page. It charts each meter (a named counter, such as tokens or cost) by day,
+//! and totals the meters for each value of a tag.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -25,7 +26,7 @@ fn chart(meter: &str, sums: &[UsageSum], today: i64) -> Value {
         let age = today - sum.at.unwrap_or_default().unix_ms() / Interval::Day.ms();
         if let Some(day) = usize::try_from(DAYS - 1 - age)
             .ok()
-            .and_then(|place| days.get_mut(place))
+            .and_then(|index| days.get_mut(index))
         {
             *day = day.saturating_add(sum.amounts.get(meter).unwrap_or(0));
         }
@@ -36,7 +37,7 @@ fn chart(meter: &str, sums: &[UsageSum], today: i64) -> Value {
     json!({ "meter": meter, "highest": Amount::from_micros(highest), "bars": days.map(bar) })
 }
 
-pub async fn page(app: &App, who: &Administrator, uri: &Uri) -> Result<Value, Refused> {
+pub async fn page(app: &App, administrator: &Administrator, uri: &Uri) -> Result<Value, Refused> {
     let UsageParams { per, tags, .. } = read_query(uri)?;
     let per = per
         .map(|per| per.trim().to_owned())
@@ -49,7 +50,7 @@ pub async fn page(app: &App, who: &Administrator, uri: &Uri) -> Result<Value, Re
         ..UsageParams::default()
     };
 
-    let sums = sums_for(app, who.caller(), &params).await?;
+    let sums = sums_for(app, administrator.caller(), &params).await?;
     let totals: Amounts = sums.iter().flat_map(|sum| sum.amounts.iter()).collect();
     let today = app.core.environment.now().unix_ms() / Interval::Day.ms();
     let charts: Vec<Value> = totals
@@ -60,22 +61,22 @@ pub async fn page(app: &App, who: &Administrator, uri: &Uri) -> Result<Value, Re
     let mut by_value: BTreeMap<_, Amounts> = BTreeMap::new();
     for sum in &sums {
         let amounts = by_value.entry(&sum.value).or_default();
-        sum.amounts
-            .iter()
-            .for_each(|(meter, micros)| amounts.add(meter.into(), micros));
+        for (meter, micros) in sum.amounts.iter() {
+            amounts.add(meter.into(), micros);
+        }
     }
 
     let mut rows: Vec<_> = by_value.into_iter().collect();
-    let first = totals
+    let first_meter = totals
         .iter()
         .next()
         .map(|(meter, _)| meter)
         .unwrap_or_default();
-    rows.sort_by_key(|(_, amounts)| Reverse(amounts.get(first)));
+    rows.sort_by_key(|(_, amounts)| Reverse(amounts.get(first_meter)));
 
-    let others = rows.drain(rows.len().min(ROWS_MAX)..).count();
+    let omitted_rows = rows.drain(rows.len().min(ROWS_MAX)..).count();
     Ok(json!({
         "view": "usage", "title": "Usage", "per": params.per, "tags": params.tags,
-        "totals": totals, "charts": charts, "rows": rows, "others": others,
+        "totals": totals, "charts": charts, "rows": rows, "others": omitted_rows,
     }))
 }

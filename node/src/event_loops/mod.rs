@@ -1,9 +1,10 @@
 //! The event loops that run all WebSocket connections: one task and one epoll per core.
 //!
-//! A task and a registration with tokio would take 640 bytes of each idle connection, and a task
-//! switch for each read. Here a connection is an entry of a slab, and one round serves all that are
-//! ready. Writes need no loop: whoever has a frame sends it, and wakes the loop only for what the
-//! kernel did not take.
+//! A tokio task and registration per connection would cost 640 bytes for each idle connection, and
+//! a task switch for each read. Here a connection is only an entry in a slab, and one round of the
+//! loop serves all connections that are ready. Writes do not go through the loop: the code that
+//! produces a frame writes it to the socket, and wakes the loop only if the kernel did not accept
+//! all of it.
 
 mod readiness;
 
@@ -23,33 +24,34 @@ use slab::Slab;
 
 use self::readiness::{Change, Readiness};
 
-/// A connection, as its loop sees it.
+/// A connection that an event loop can poll.
 pub trait Driven: Send {
     fn tcp(&self) -> &TcpStream;
 
     fn span(&self) -> Span;
 
-    /// There is something to read; `has_end` if that includes the end of the stream or an error.
+    /// Records that the socket has input. `has_end` is true if the input ends with the end of the
+    /// stream or an error.
     fn note_readable(&mut self, has_end: bool);
 
     /// Writes and reads as much as possible. Ready when the connection has ended.
     fn poll_io(&mut self, context: &mut Context<'_>) -> Poll<()>;
 }
 
-/// The loops of a node. They end when this is dropped.
+/// The event loops of a node. They stop when this value is dropped.
 pub struct Loops {
     inboxes: Vec<Arc<Inbox>>,
     next: AtomicUsize,
 }
 
-/// What other tasks leave for a loop.
+/// The work that other tasks have queued for one event loop.
 #[derive(Default)]
 struct Inbox(Mutex<Waiting>);
 
 #[derive(Default)]
 struct Waiting {
     arrived: Vec<Box<dyn Driven>>,
-    /// Keys of connections. Each is here at most once.
+    /// The slab keys of connections that were woken. Each key appears at most once.
     woken: Vec<usize>,
     /// Set while the loop sleeps.
     waker: Option<Waker>,
@@ -58,10 +60,10 @@ struct Waiting {
 
 impl Inbox {
     fn leave(&self, change: impl FnOnce(&mut Waiting)) {
-        let mut waiting = self.0.lock();
-        change(&mut waiting);
-        let waker = waiting.waker.take();
-        drop(waiting);
+        let mut state = self.0.lock();
+        change(&mut state);
+        let waker = state.waker.take();
+        drop(state);
         if let Some(waker) = waker {
             waker.wake();
         }
@@ -69,8 +71,10 @@ impl Inbox {
 }
 
 impl Loops {
+    /// Starts `count` event loops, and at least one.
+    ///
     /// # Errors
-    /// The process is out of descriptors.
+    /// Fails if the process has run out of file descriptors.
     pub fn start(count: usize, wakeups: &Wakeups) -> io::Result<Self> {
         let count = count.max(1);
         let start = |_| {
@@ -101,24 +105,24 @@ impl Loops {
     /// Runs a connection until it ends, and then drops it.
     pub fn add(&self, connection: Box<dyn Driven>) {
         let next = self.next.fetch_add(1, Ordering::Relaxed);
-        self.inboxes[next % self.inboxes.len()].leave(|waiting| waiting.arrived.push(connection));
+        self.inboxes[next % self.inboxes.len()].leave(|state| state.arrived.push(connection));
     }
 }
 
 impl Drop for Loops {
     fn drop(&mut self) {
-        self.inboxes
-            .iter()
-            .for_each(|inbox| inbox.leave(|waiting| waiting.is_closed = true));
+        for inbox in &self.inboxes {
+            inbox.leave(|state| state.is_closed = true);
+        }
     }
 }
 
-/// A connection's waker. One that outlives its connection gives the key's next holder a needless
-/// poll.
+/// Wakes one connection. If a waker outlives its connection, it causes a harmless extra poll of the
+/// connection that reuses the key.
 struct ConnectionWaker {
     inbox: Arc<Inbox>,
     key: u32,
-    /// Whether the connection will be polled anyway.
+    /// Whether the connection is already scheduled to be polled.
     is_due: AtomicBool,
 }
 
@@ -130,7 +134,7 @@ impl Wake for ConnectionWaker {
     fn wake_by_ref(self: &Arc<Self>) {
         if !self.is_due.swap(true, Ordering::AcqRel) {
             self.inbox
-                .leave(|waiting| waiting.woken.push(self.key as usize));
+                .leave(|state| state.woken.push(self.key as usize));
         }
     }
 }
@@ -145,7 +149,7 @@ struct Loop {
     /// Dropped before the connections whose descriptors it watches.
     readiness: Readiness,
     entries: Slab<Entry>,
-    /// Swapped with the woken keys, so that a round allocates no list.
+    /// An empty list that is swapped with the woken keys, so that a round does not allocate.
     spare: Vec<usize>,
     wakeups: Wakeups,
 }
@@ -164,12 +168,14 @@ impl Loop {
             }
 
             if !has_slept {
-                // A busy loop shares its thread with the actors that it has woken.
+                // A loop that never sleeps must yield, so that the actors that it has woken can run
+                // on this thread.
                 tokio::task::yield_now().await;
             }
 
-            // Handlers that run inline would otherwise use up the task's budget, and each get an
-            // actor to wait in.
+            // Message handlers run inline for as long as they need not wait. If they used up
+            // tokio's cooperative budget, they would be forced to wait, and each would need an
+            // actor.
             tokio::task::unconstrained(async { self.round() }).await;
         }
     }
@@ -179,40 +185,42 @@ impl Loop {
         if let Poll::Ready(ready) = self.readiness.poll(context) {
             return Poll::Ready(ready.is_ok());
         }
-        let mut waiting = self.inbox.0.lock();
-        if waiting.is_closed || !waiting.woken.is_empty() || !waiting.arrived.is_empty() {
-            return Poll::Ready(!waiting.is_closed);
+        let mut state = self.inbox.0.lock();
+        if state.is_closed || !state.woken.is_empty() || !state.arrived.is_empty() {
+            return Poll::Ready(!state.is_closed);
         }
-        waiting.waker = Some(context.waker().clone());
+        state.waker = Some(context.waker().clone());
         Poll::Pending
     }
 
     fn round(&mut self) {
-        let (arrived, mut due) = {
-            let mut waiting = self.inbox.0.lock();
-            waiting.waker = None;
+        let (new_connections, mut ready_keys) = {
+            let mut state = self.inbox.0.lock();
+            state.waker = None;
             (
-                std::mem::take(&mut waiting.arrived),
-                std::mem::replace(&mut waiting.woken, std::mem::take(&mut self.spare)),
+                std::mem::take(&mut state.arrived),
+                std::mem::replace(&mut state.woken, std::mem::take(&mut self.spare)),
             )
         };
-        self.wakeups.connection_by_task.inc_by(due.len() as u64);
-        self.take_events(&mut due);
-        due.extend(
-            arrived
+        self.wakeups
+            .connection_by_task
+            .inc_by(ready_keys.len() as u64);
+        self.take_events(&mut ready_keys);
+        ready_keys.extend(
+            new_connections
                 .into_iter()
                 .filter_map(|connection| self.insert(connection)),
         );
 
-        for key in due.drain(..) {
+        for key in ready_keys.drain(..) {
             self.poll_connection(key);
         }
-        self.spare = due;
+        self.spare = ready_keys;
     }
 
-    /// Adds the connections that the kernel reports to `due`.
-    fn take_events(&mut self, due: &mut Vec<usize>) {
-        let before = due.len();
+    /// Adds the connections that the kernel reports as ready to `ready_keys`.
+    fn take_events(&mut self, ready_keys: &mut Vec<usize>) {
+        let before = ready_keys.len();
         self.readiness.take(|key, change| {
             let Some(entry) = self.entries.get_mut(key) else {
                 return;
@@ -221,13 +229,13 @@ impl Loop {
                 entry.connection.note_readable(change == Change::Ended);
             }
             if !entry.wakeup.is_due.swap(true, Ordering::AcqRel) {
-                due.push(key);
+                ready_keys.push(key);
             }
         });
 
         self.wakeups
             .connection_by_kernel
-            .inc_by((due.len() - before) as u64);
+            .inc_by((ready_keys.len() - before) as u64);
     }
 
     fn insert(&mut self, connection: Box<dyn Driven>) -> Option<usize> {
@@ -238,7 +246,7 @@ impl Loop {
             return None;
         }
 
-        // Descriptors are fewer than 2^31.
+        // The key always fits, because a process has fewer than 2^31 file descriptors.
         let short_key = u32::try_from(key).unwrap_or(u32::MAX);
         let wakeup = Arc::new(ConnectionWaker {
             inbox: self.inbox.clone(),
@@ -269,7 +277,8 @@ impl Loop {
         let Entry { connection, wakeup } = self.entries.remove(key);
         wakeup.is_due.store(true, Ordering::Relaxed);
 
-        // The descriptor stays open until the last writer has let go of the sink.
+        // The descriptor is deregistered explicitly, because it stays open while other code still
+        // holds the connection's output queue.
         self.readiness.forget(connection.tcp().as_raw_fd());
         end(connection);
     }

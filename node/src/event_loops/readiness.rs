@@ -1,7 +1,7 @@
-//! Finds which of a loop's connections are ready.
+//! Finds out which connections of an event loop are ready.
 //!
-//! Connections wait in the loop's own epoll, which costs no memory in the process. Tokio watches
-//! that epoll, so a wake-up passes through both.
+//! The connections are registered with the loop's own epoll, which needs no memory in the process.
+//! Tokio in turn watches that epoll's descriptor, so each wake-up passes through both.
 
 #![allow(
     deprecated,
@@ -17,7 +17,7 @@ use mio::unix::SourceFd;
 use mio::{Events, Interest, Token};
 use tokio::io::unix::AsyncFd;
 
-/// Connections that the kernel reports per round.
+/// The maximum number of kernel events that one round handles.
 pub(super) const EVENTS_MAX: usize = 256;
 
 const BOTH: Interest = Interest::READABLE.add(Interest::WRITABLE);
@@ -27,7 +27,7 @@ const BOTH: Interest = Interest::READABLE.add(Interest::WRITABLE);
 pub(super) enum Change {
     Writable,
     Readable,
-    /// Perhaps bytes, and then the end of the stream or an error.
+    /// The stream has ended or failed. Some bytes may still be unread.
     Ended,
 }
 
@@ -53,27 +53,28 @@ impl Readiness {
     }
 
     pub fn forget(&mut self, descriptor: RawFd) {
-        let _gone = self
+        let _ = self
             .epoll
             .get_ref()
             .registry()
             .deregister(&mut SourceFd(&descriptor));
     }
 
-    /// Ready if [`Self::take`] may have something. Fails only while the runtime shuts down.
+    /// Returns `Ready` if [`Self::take`] may have events. Fails only while the runtime shuts down.
     pub fn poll(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         self.epoll.poll_read_ready(context).map_ok(drop)
     }
 
-    /// Reports each change once.
+    /// Calls `report` for each new event, with the key of the event's connection.
     pub fn take(&mut self, mut report: impl FnMut(usize, Change)) {
         self.events.clear();
-        let _drained = self
+        let _ = self
             .epoll
             .try_io_mut(tokio::io::Interest::READABLE, |epoll| {
                 epoll.poll(&mut self.events, Some(Duration::ZERO))?;
-                // A list that is not full held all there was, so the loop may sleep without asking
-                // again.
+                // If the list is not full, there are no more events. `WouldBlock` then tells tokio
+                // to clear its readiness flag, which lets the loop sleep without another system
+                // call.
                 if self.events.iter().count() < EVENTS_MAX {
                     Err(io::ErrorKind::WouldBlock.into())
                 } else {
@@ -81,9 +82,9 @@ impl Readiness {
                 }
             });
 
-        self.events
-            .iter()
-            .for_each(|event| report(event.token().0, change(event)));
+        for event in &self.events {
+            report(event.token().0, change(event));
+        }
     }
 }
 

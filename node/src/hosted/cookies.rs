@@ -1,6 +1,6 @@
-//! Keeps the cookies of hosted code with its owner's classes. All classes and the console share one
-//! origin, so a cookie for `/` would reach other owners' code, and large ones would make the node
-//! refuse that browser everywhere.
+//! Restricts the cookies that a hosted agent sets to the URL paths of its owner's classes. All
+//! classes and the console share one origin. A cookie for `/` would therefore reach other owners'
+//! code, and large cookies would make the node reject all of that browser's requests.
 
 use std::borrow::Cow;
 
@@ -9,7 +9,8 @@ use smol_str::SmolStr;
 
 use super::PREFIX;
 
-/// A `__Host-` cookie must have the path `/`, so the browser gets it under this prefix instead.
+/// A `__Host-` cookie must have the path `/`, which is not allowed here. Such a cookie is sent to
+/// the browser with this prefix instead.
 const HOST_STAND_IN: &str = "__Secure-Host-";
 const HOST_PREFIX: &str = "__Host-";
 
@@ -25,7 +26,7 @@ pub fn is_own_cookie(cookie: &str) -> bool {
         .starts_with("muster_")
 }
 
-/// A cookie from a browser, under the name that hosted code gave it.
+/// Gives a cookie from a browser back the name under which the hosted agent set it.
 pub fn as_set(cookie: &str) -> Cow<'_, str> {
     cookie
         .strip_prefix(HOST_STAND_IN)
@@ -36,52 +37,58 @@ fn name_of(pair: &str) -> &str {
     pair.split('=').next().unwrap_or_default().trim()
 }
 
-/// Where one response may set cookies.
+/// The paths and sizes within which one response may set cookies.
 pub struct Jar<'a> {
     /// The class as the request's path spells it.
     pub class: &'a str,
-    /// All classes of its owner.
+    /// All classes that belong to the owner of `class`.
     pub classes: &'a [SmolStr],
     /// The cookies that the request brought.
     pub sent: Vec<&'a str>,
-    /// The bound on a class's cookies together. One response may set 7/4 of it, which Node's
-    /// clients still read.
+    /// The maximum total size of a class's cookies. The `Set-Cookie` headers of one response may
+    /// total 7/4 of this, which Node.js clients can still read.
     pub bytes_max: usize,
 }
 
 impl Jar<'_> {
-    /// Rewrites `Set-Cookie` headers. A cookie for a path above the classes is set once for each
-    /// class of the owner.
+    /// Rewrites `Set-Cookie` headers, and drops those that are not allowed. A cookie for a parent
+    /// path, such as `/`, is set once for each class of the owner.
     #[must_use]
     pub fn confine(&self, headers: &[String]) -> Vec<String> {
-        let mut held: Vec<String> = self.sent.iter().map(|pair| (*pair).to_owned()).collect();
-        let mut own = Vec::new();
-        let mut copies = Vec::new();
+        let mut browser_cookies: Vec<String> =
+            self.sent.iter().map(|pair| (*pair).to_owned()).collect();
+        let mut primary = Vec::new();
+        let mut for_other_classes = Vec::new();
         for header in headers.iter().filter(|header| !is_own_cookie(header)) {
             let (cookie, path) = without_path(header);
             let pair = cookie.split(';').next().unwrap_or_default();
-            let others = held.iter().filter(|known| name_of(known) != name_of(pair));
+            let others = browser_cookies
+                .iter()
+                .filter(|known| name_of(known) != name_of(pair));
             let is_removal = is_removal(&cookie);
             if !is_removal && others.map(String::len).sum::<usize>() + pair.len() > self.bytes_max {
                 continue;
             }
 
-            held.retain(|known| name_of(known) != name_of(pair));
-            held.push(pair.to_owned());
+            browser_cookies.retain(|known| name_of(known) != name_of(pair));
+            browser_cookies.push(pair.to_owned());
             match path {
-                // The default is the request's own folder, which lies within its class.
-                None => own.push(cookie),
+                // Without a path, the browser uses the request's directory, which is within the
+                // class's path.
+                None => primary.push(cookie),
                 Some(path) if PREFIX.starts_with(path) => {
-                    let at = |class: &str| format!("{cookie}; Path={PREFIX}{class}");
-                    own.push(at(self.class));
-                    copies.extend(
+                    let for_class = |class: &str| format!("{cookie}; Path={PREFIX}{class}");
+                    primary.push(for_class(self.class));
+                    for_other_classes.extend(
                         self.classes
                             .iter()
                             .filter(|class| *class != self.class)
-                            .map(|class| at(class)),
+                            .map(|class| for_class(class)),
                     );
                 }
-                Some(path) => own.extend(self.owns(path).then(|| format!("{cookie}; Path={path}"))),
+                Some(path) => {
+                    primary.extend(self.owns(path).then(|| format!("{cookie}; Path={path}")))
+                }
             }
         }
 
@@ -90,7 +97,11 @@ impl Jar<'_> {
             bytes += header.len() + "set-cookie: ".len();
             bytes <= self.bytes_max / 4 * 7
         };
-        own.into_iter().chain(copies).take_while(fits).collect()
+        primary
+            .into_iter()
+            .chain(for_other_classes)
+            .take_while(fits)
+            .collect()
     }
 
     fn owns(&self, path: &str) -> bool {
@@ -101,7 +112,8 @@ impl Jar<'_> {
     }
 }
 
-/// As in browsers, the last `Max-Age` counts, and `Expires` only without one.
+/// Whether a `Set-Cookie` header deletes its cookie. As in browsers, the last `Max-Age` wins, and
+/// `Expires` counts only if there is no `Max-Age`.
 fn is_removal(cookie: &str) -> bool {
     let last = |name: &str| {
         let attributes = cookie
@@ -121,8 +133,8 @@ fn is_removal(cookie: &str) -> bool {
     }
 }
 
-/// Splits the path off a `Set-Cookie` header. As in browsers, the last one counts, and only if it
-/// is absolute.
+/// Splits the path off a `Set-Cookie` header. As in browsers, the last `Path` attribute wins, and
+/// only if it is absolute.
 fn without_path(header: &str) -> (String, Option<&str>) {
     let mut parts = header.split(';').map(str::trim);
     let pair = parts.next().unwrap_or_default();

@@ -1,5 +1,6 @@
-//! Filters requests before hosted code sees them. All classes share this server's origin but their
-//! owners are untrusted, so the server's own credentials and cookies are removed.
+//! Filters a request before the code of a hosted agent sees it. All hosted agents share this
+//! server's origin, but their owners are untrusted, so the server's own credentials and cookies are
+//! removed.
 
 use std::borrow::Cow;
 
@@ -21,7 +22,8 @@ fn pairs(head: &Parts) -> impl Iterator<Item = &str> {
         .flat_map(|query| query.split('&'))
 }
 
-/// Reads one query parameter. The rest of the query belongs to hosted code and is not validated.
+/// Reads one query parameter. The rest of the query is meant for the hosted agent, and is not
+/// validated.
 pub fn parameter<'a>(head: &'a Parts, name: &str) -> Option<Cow<'a, str>> {
     let value = pairs(head).find_map(|pair| pair.strip_prefix(name)?.strip_prefix('='))?;
     // Form encoding writes a space as +.
@@ -33,19 +35,22 @@ pub fn parameter<'a>(head: &'a Parts, name: &str) -> Option<Cow<'a, str>> {
     )
 }
 
-/// The client's credential, from a header or the query: browsers cannot set headers on a WebSocket.
+/// Returns the client's credential from a header or the query. The query is needed because browsers
+/// cannot set headers on a WebSocket.
 pub fn secret(head: &Parts) -> Option<Secret> {
     let in_query = ["token", "api_key"]
         .into_iter()
         .filter_map(|name| Secret::presented(&parameter(head, name)?));
-    // Prefer one in Muster's format: the others may be the hosted code's own tokens.
+    // A secret in Muster's format is preferred, because the others may be the hosted agent's own
+    // tokens.
     presented_secret(&head.headers)
         .into_iter()
         .chain(in_query)
         .min_by_key(|secret| !secret.has_muster_format())
 }
 
-/// The absolute URL that the client requested.
+/// Returns the absolute URL that the client requested, without any query parameters that contain a
+/// credential.
 pub fn url(app: &App, head: &Parts) -> String {
     let is_secure =
         app.config.http.tls_certificate.is_some() || forwarded::is_secure(&head.headers);
@@ -55,8 +60,8 @@ pub fn url(app: &App, head: &Parts) -> String {
         .collect::<Vec<_>>()
         .join("&");
     let scheme = if is_secure { "https" } else { "http" };
-    let mark = if query.is_empty() { "" } else { "?" };
-    format!("{scheme}://{host}{}{mark}{query}", head.uri.path())
+    let separator = if query.is_empty() { "" } else { "?" };
+    format!("{scheme}://{host}{}{separator}{query}", head.uri.path())
 }
 
 pub fn headers(app: &App, headers: &HeaderMap) -> Headers {
@@ -73,7 +78,8 @@ pub fn headers(app: &App, headers: &HeaderMap) -> Headers {
             value = others.collect::<Vec<_>>().join("; ");
         }
 
-        if !(reveals(app, &value) || name == COOKIE && value.is_empty()) {
+        let is_empty_cookie = name == COOKIE && value.is_empty();
+        if !reveals(app, &value) && !is_empty_cookie {
             forwarded.push((name.as_str().to_owned(), value));
         }
     }

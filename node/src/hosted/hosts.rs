@@ -1,4 +1,5 @@
-//! The WebSocket handshake of a host: a process that runs agents' code.
+//! The WebSocket handshake of a host, which is a user's process that runs the code of hosted
+//! agents.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -24,22 +25,22 @@ use crate::http::upgrade::{check_opening, open_for};
 pub const PATH: &str = "/socket/host";
 
 pub async fn connect(app: Arc<App>, mut request: Request<Incoming>, peer: Peer) -> Response<Body> {
-    let from = match check_opening(&app, &request, &peer) {
-        Ok(from) => from,
+    let client_ip = match check_opening(&app, &request, &peer) {
+        Ok(client_ip) => client_ip,
         Err(response) => return *response,
     };
-    let identity = match identify(&app, request.headers(), from).await {
+    let identity = match identify(&app, request.headers(), client_ip).await {
         Ok(identity) => identity,
         Err(refusal) => return not_let_in(refused(&refusal)),
     };
 
     let hosted = app.hosted.clone();
-    let place = match app.place_socket(identity.principal.credential) {
-        Ok(place) => place,
+    let connection_permit = match app.place_socket(identity.principal.credential) {
+        Ok(connection_permit) => connection_permit,
         Err(refusal) => return refused(&refusal),
     };
     let mut response = open_for(&app, &mut request, peer, async move |sink| {
-        Line::start(&hosted, identity, place, sink)
+        Line::start(&hosted, identity, connection_permit, sink)
     });
     if request.headers().contains_key(SEC_WEBSOCKET_PROTOCOL) {
         response.headers_mut().insert(
@@ -51,31 +52,33 @@ pub async fn connect(app: Arc<App>, mut request: Request<Incoming>, peer: Peer) 
     response
 }
 
-async fn identify(app: &App, headers: &HeaderMap, from: IpAddr) -> Result<Identity, Refusal> {
+async fn identify(app: &App, headers: &HeaderMap, client_ip: IpAddr) -> Result<Identity, Refusal> {
     let Caller {
         principal, agent, ..
     } = app
         .auth
-        .caller(presented_secret(headers).as_ref(), None, from)
+        .caller(presented_secret(headers).as_ref(), None, client_ip)
         .await?;
-    let agent = agent.filter(|_| {
-        principal.scopes.allows(Scope::Connect) && principal.scopes.allows(Scope::Write)
-    });
-    let agent = agent.ok_or_else(|| {
-        Refusal::saying(
-            ErrorCode::Forbidden,
-            "to run hosted agents, use an agent key that has the scopes `connect` and `write`",
-        )
-    })?;
+    let has_scopes =
+        principal.scopes.allows(Scope::Connect) && principal.scopes.allows(Scope::Write);
+    let agent = match agent {
+        Some(agent) if has_scopes => agent,
+        _ => {
+            return Err(Refusal::saying(
+                ErrorCode::Forbidden,
+                "to run hosted agents, use an agent key that has the scopes `connect` and `write`",
+            ));
+        }
+    };
 
     if agent.owner.is_none()
-        && !is_local(from, headers)
+        && !is_local(client_ip, headers)
         && app.config.agents.hosts != WhoHosts::Everybody
     {
-        let why = "this key cannot run hosted agents, because its agent was registered without an owner. \
+        let message = "this key cannot run hosted agents, because its agent was registered without an owner. \
                    Use the key of an agent that a user owns. Alternatively, ask the operator to set \
                    `agents.hosts` to `everybody`";
-        return Err(Refusal::saying(ErrorCode::Forbidden, why));
+        return Err(Refusal::saying(ErrorCode::Forbidden, message));
     }
 
     Ok(Identity {

@@ -1,4 +1,8 @@
-//! Stateful hosted agents at `/agents/{agent}/{name}`: authorizes clients and opens their sockets.
+//! The HTTP side of hosted agents, at `/agents/{class}/{name}`. It authorizes clients, and opens
+//! their sockets or forwards their requests.
+//!
+//! A hosted agent is a long-lived object that users write as a class. Each named object of a class
+//! is an instance, and its code runs in a user's process, called a host.
 
 mod cookies;
 mod forwarding;
@@ -47,7 +51,7 @@ pub fn routes(routes: Routes) -> Routes {
     routes
         .area("host", Needs::SOCKET)
         .raw(hosts::PATH, hosts::connect)
-        // The duration depends on hosted code.
+        // How long a request takes depends on the hosted agent's code.
         .area(
             "hosted",
             Needs {
@@ -94,7 +98,7 @@ pub async fn serve(app: Arc<App>, request: Request<Incoming>, peer: Peer) -> Res
         return text(StatusCode::NOT_FOUND, rules);
     };
 
-    // Some clients offer to upgrade any request, to HTTP/2.
+    // The header's value is checked, because some clients offer to upgrade every request to HTTP/2.
     if request
         .headers()
         .get(UPGRADE)
@@ -130,7 +134,7 @@ async fn admit(
     app: &App,
     head: &Parts,
     key: &Key,
-    from: IpAddr,
+    client_ip: IpAddr,
 ) -> Result<Option<Principal>, Denial> {
     let hosted = &app.hosted;
     let class = hosted
@@ -145,30 +149,32 @@ async fn admit(
     if access != Access::Anyone {
         let caller = app
             .auth
-            .caller(Some(&secret.ok_or(Denial::NoCredential)?), None, from)
+            .caller(Some(&secret.ok_or(Denial::NoCredential)?), None, client_ip)
             .await?;
         if !owns(&caller, &class) {
             if access == Access::Owner {
                 return Err(Denial::NotOwner);
             }
-            // Anybody may be able to register an agent, and the class's own guard runs only in a
-            // started instance.
-            if app.is_limited(from) && hosted.is_new(key).await {
-                app.may_name_instance(from)?;
+            // New instances are rate-limited by address even for authenticated callers. Anyone may
+            // be able to register an agent, and the class's own access check runs only after the
+            // instance has started.
+            if app.is_limited(client_ip) && hosted.is_new(key).await {
+                app.may_name_instance(client_ip)?;
             }
         }
 
         return Ok(Some(caller.principal));
     }
 
-    if app.is_limited(from) && hosted.is_new(key).await {
-        // The owner's backend makes an instance for each of its users, from one address.
+    if app.is_limited(client_ip) && hosted.is_new(key).await {
+        // The owner is exempt from the rate limit, because its backend may create an instance for
+        // each of its users from one address.
         let caller = match secret.filter(|secret| secret.has_muster_format()) {
-            Some(secret) => Some(app.auth.caller(Some(&secret), None, from).await?),
+            Some(secret) => Some(app.auth.caller(Some(&secret), None, client_ip).await?),
             None => None,
         };
         if !caller.is_some_and(|caller| owns(&caller, &class)) {
-            app.may_name_instance(from)?;
+            app.may_name_instance(client_ip)?;
         }
     }
 
@@ -188,6 +194,7 @@ fn owns(caller: &auth::Caller, class: &AgentClass) -> bool {
     ids.contains(&Some(class.owner))
 }
 
+/// Returns the message size limits that every node of the cluster supports.
 async fn sizes(app: &App) -> Sizes {
     app.hosted
         .sizes()
@@ -205,8 +212,14 @@ fn caller(principal: &Principal) -> Box<Caller> {
     })
 }
 
-async fn newcomer(app: &App, head: &Parts, key: Key, from: IpAddr) -> Result<NewClient, Denial> {
-    // A raw class speaks the SDK's protocol itself, if at all.
+async fn newcomer(
+    app: &App,
+    head: &Parts,
+    key: Key,
+    client_ip: IpAddr,
+) -> Result<NewClient, Denial> {
+    // A raw class implements the client's wire protocol itself, so the server does not restrict its
+    // features.
     let is_raw = || app.hosted.offers.is_raw(&key.class);
     if parameter(head, "__agents_transport").is_some_and(|transport| transport == "capnweb")
         && !is_raw()
@@ -225,10 +238,10 @@ async fn newcomer(app: &App, head: &Parts, key: Key, from: IpAddr) -> Result<New
     }
 
     let mut credential = None;
-    if let Some(principal) = admit(app, head, &key, from).await? {
+    if let Some(principal) = admit(app, head, &key, client_ip).await? {
         principal.require(Scope::Connect)?;
-        let place = app.place_socket(principal.credential)?;
-        credential = Some((principal, place));
+        let connection_permit = app.place_socket(principal.credential)?;
+        credential = Some((principal, connection_permit));
     }
 
     let id = parameter(head, "_pk").filter(|id| (1..=TAG_CHARS_MAX).contains(&id.len()));
@@ -237,7 +250,7 @@ async fn newcomer(app: &App, head: &Parts, key: Key, from: IpAddr) -> Result<New
         id: id.as_ref().into(),
         url: forwarding::url(app, head).into(),
         caller: credential.as_ref().map(|(principal, _)| caller(principal)),
-        prefixed: parameter(head, "_state").is_some_and(|form| form == "prefixed"),
+        prefixed: parameter(head, "_state").is_some_and(|format| format == "prefixed"),
         protocol: true,
         ..Profile::default()
     };
@@ -246,7 +259,7 @@ async fn newcomer(app: &App, head: &Parts, key: Key, from: IpAddr) -> Result<New
         key,
         profile,
         headers: forwarding::headers(app, &head.headers),
-        address: from,
+        address: client_ip,
         sizes: sizes(app).await,
         credential,
     })
@@ -258,16 +271,17 @@ async fn connect(
     peer: Peer,
     key: Key,
 ) -> Response<Body> {
-    let from = match check_opening(app, &request, &peer) {
-        Ok(from) => from,
+    let client_ip = match check_opening(app, &request, &peer) {
+        Ok(client_ip) => client_ip,
         Err(response) => return *response,
     };
     let (head, body) = request.into_parts();
 
-    // Clients retry a failed handshake forever, which suits an expired session. A close code of
-    // 4000 or above stops the retries.
-    let newcomer = match newcomer(app, &head, key, from).await {
-        Ok(newcomer) => Ok(newcomer),
+    // Clients retry a failed handshake forever, which is right for an expired session. For other
+    // errors, the server accepts the socket and closes it with a code. A code of 4000 or above
+    // stops the retries.
+    let new_client = match newcomer(app, &head, key, client_ip).await {
+        Ok(new_client) => Ok(new_client),
         Err(Denial::Refused(refusal)) => return refused(app, refusal),
         Err(Denial::UnknownClass) => Err((
             CloseCode::Overloaded,
@@ -275,17 +289,17 @@ async fn connect(
         )),
         Err(Denial::NoCredential) => Err((CloseCode::NoCredential, NEEDS_CREDENTIAL)),
         Err(Denial::NotOwner) => Err((CloseCode::NoCredential, NEEDS_OWNER)),
-        Err(Denial::Unsupported(why)) => Err((CloseCode::Unsupported, why)),
+        Err(Denial::Unsupported(reason)) => Err((CloseCode::Unsupported, reason)),
     };
 
     let app = app.clone();
     let mut request = Request::from_parts(head, body);
-    let mut response = match newcomer {
-        Ok(newcomer) => open_for(&app.clone(), &mut request, peer, async move |sink| {
-            Client::start(&app.hosted, newcomer, sink)
+    let mut response = match new_client {
+        Ok(new_client) => open_for(&app.clone(), &mut request, peer, async move |sink| {
+            Client::start(&app.hosted, new_client, sink)
         }),
-        Err((code, why)) => open_for(&app, &mut request, peer, async move |sink| {
-            RejectedSocket::new(sink, code, why)
+        Err((code, reason)) => open_for(&app, &mut request, peer, async move |sink| {
+            RejectedSocket::new(sink, code, reason)
         }),
     };
 

@@ -33,7 +33,7 @@ use crate::http::upgrade::text;
 /// Runs scripts in hosted responses in an opaque origin, isolated from this server's.
 const SANDBOX: HeaderValue = HeaderValue::from_static("sandbox allow-scripts allow-forms");
 const HEADERS_MAX: usize = 1_000;
-/// Headers that hosted code cannot set, because they affect the connection or the whole origin.
+/// Headers that a hosted agent cannot set, because they affect the connection or the whole origin.
 const RESERVED_HEADERS: [&str; 11] = [
     "connection",
     "content-length",
@@ -48,8 +48,8 @@ const RESERVED_HEADERS: [&str; 11] = [
     "x-accel-redirect",
 ];
 
-/// Marks a response for which hosted code may have run, so a load balancer must not be asked to
-/// retry.
+/// Marks a response to a request that the hosted agent may already have run. A load balancer must
+/// not be asked to retry such a request.
 #[derive(Clone, Copy)]
 pub struct MayHaveRun;
 
@@ -61,11 +61,12 @@ pub async fn serve(
 ) -> Response<Body> {
     let (head, body) = request.into_parts();
     let has_body = !body.is_end_stream();
-    let from = client_address(peer.address, &head.headers, &app.trusted_proxies);
+    let client_ip = client_address(peer.address, &head.headers, &app.trusted_proxies);
 
-    // Before the body, so that nobody takes memory without being let in.
-    let response = match authorize(app, &head, key, from).await {
-        Ok(principal) => match ask(app, &head, body, peer, key, (principal, from)).await {
+    // The client is authorized before the body is read, so that unauthorized clients cannot use up
+    // memory.
+    let response = match authorize(app, &head, key, client_ip).await {
+        Ok(principal) => match ask(app, &head, body, peer, key, principal, client_ip).await {
             Ok(response) => return response,
             Err(refusal) => refused(app, refusal),
         },
@@ -93,7 +94,7 @@ fn denied(app: &App, key: &Key, denial: Denial) -> Response<Body> {
         ),
         Denial::NoCredential => text(StatusCode::UNAUTHORIZED, NEEDS_CREDENTIAL.into()),
         Denial::NotOwner => text(StatusCode::FORBIDDEN, NEEDS_OWNER.into()),
-        Denial::Unsupported(why) => text(StatusCode::BAD_REQUEST, why.into()),
+        Denial::Unsupported(reason) => text(StatusCode::BAD_REQUEST, reason.into()),
         Denial::Refused(refusal) => refused(app, refusal),
     }
 }
@@ -102,17 +103,17 @@ async fn authorize(
     app: &App,
     head: &Parts,
     key: &Key,
-    from: IpAddr,
+    client_ip: IpAddr,
 ) -> Result<Option<Principal>, Denial> {
-    let principal = admit(app, head, key, from).await?;
+    let principal = admit(app, head, key, client_ip).await?;
     let scope = if head.method.is_safe() {
         Scope::Read
     } else {
         Scope::Write
     };
-    principal
-        .iter()
-        .try_for_each(|principal| principal.require(scope))?;
+    if let Some(principal) = &principal {
+        principal.require(scope)?;
+    }
     Ok(principal)
 }
 
@@ -122,32 +123,34 @@ async fn ask(
     body: Incoming,
     peer: &Peer,
     key: &Key,
-    (principal, from): (Option<Principal>, IpAddr),
+    principal: Option<Principal>,
+    client_ip: IpAddr,
 ) -> Result<Response<Body>, Refusal> {
-    let most = super::sizes(app).await.body_bytes_max();
+    let bytes_max = super::sizes(app).await.body_bytes_max();
     let too_large = || {
         Refusal::saying(
             ErrorCode::PayloadTooLarge,
-            format!("a request body for a hosted agent must be at most {most} bytes"),
+            format!("a request body for a hosted agent must be at most {bytes_max} bytes"),
         )
     };
 
-    if body.size_hint().lower() > most as u64 {
+    if body.size_hint().lower() > bytes_max as u64 {
         incoming::abandon(body);
         return Err(too_large());
     }
 
     let tenant = principal
         .as_ref()
-        .map_or(Tenant::Anonymous(limit_key(from)), |principal| {
+        .map_or(Tenant::Anonymous(limit_key(client_ip)), |principal| {
             principal.tenant
         });
-    let (body, _share) = incoming::read_as_sent(app, body, &peer.small_bodies, tenant).await?;
-    if body.len() > most {
+    let (body, _memory_permit) =
+        incoming::read_as_sent(app, body, &peer.small_bodies, tenant).await?;
+    if body.len() > bytes_max {
         return Err(too_large());
     }
 
-    let asked = event::Request {
+    let request = event::Request {
         method: head.method.as_str().into(),
         url: forwarding::url(app, head),
         headers: forwarding::headers(app, &head.headers),
@@ -158,17 +161,17 @@ async fn ask(
 
     drop(body);
     let lifetime = principal.map(|principal| app.core.connections.working(&principal, "hosted"));
-    let asked = app
+    let sending = app
         .hosted
         .requests
-        .send(key, Event::Request(Box::new(asked)).into());
-    let mut answering = while_allowed(lifetime.as_ref(), Box::pin(asked))
+        .send(key, Event::Request(Box::new(request)).into());
+    let mut response_parts = while_allowed(lifetime.as_ref(), Box::pin(sending))
         .await
         .ok_or(ErrorCode::Unauthenticated)?;
-    let mut response = match answering.next().await {
-        Part::Head(answer) if (200..600).contains(&answer.status) => streamed(
-            confine_cookies(app, head, key, answer).await,
-            answering,
+    let mut response = match response_parts.next().await {
+        Part::Head(response_head) if (200..600).contains(&response_head.status) => streamed(
+            confine_cookies(app, head, key, response_head).await,
+            response_parts,
             lifetime,
         ),
         part => failed(part),
@@ -177,7 +180,7 @@ async fn ask(
     Ok(response)
 }
 
-/// Runs a future unless the request's credential ends first.
+/// Runs a future. Returns `None` if the request's credential is revoked or expires first.
 async fn while_allowed<T>(
     lifetime: Option<&Lifetime>,
     future: impl Future<Output = T>,
@@ -190,13 +193,13 @@ async fn while_allowed<T>(
 
 fn failed(part: Part) -> Response<Body> {
     match part {
-        Part::Failed(failure, why) if failure.is_retryable() => {
-            let mut response = text(StatusCode::SERVICE_UNAVAILABLE, why.into_owned());
+        Part::Failed(failure, reason) if failure.is_retryable() => {
+            let mut response = text(StatusCode::SERVICE_UNAVAILABLE, reason.into_owned());
             response.headers_mut().insert(RETRY_AFTER, HeaderValue::from_static("2"));
             response
         }
-        Part::Failed(Failure::TooLarge, why) => text(StatusCode::PAYLOAD_TOO_LARGE, why.into_owned()),
-        Part::Failed(_, why) => text(StatusCode::INTERNAL_SERVER_ERROR, why.into_owned()),
+        Part::Failed(Failure::TooLarge, reason) => text(StatusCode::PAYLOAD_TOO_LARGE, reason.into_owned()),
+        Part::Failed(_, reason) => text(StatusCode::INTERNAL_SERVER_ERROR, reason.into_owned()),
         _ => text(
             StatusCode::INTERNAL_SERVER_ERROR,
             "the hosted agent returned an invalid response. A response must have an HTTP status from 200 to 599".into(),
@@ -204,59 +207,67 @@ fn failed(part: Part) -> Response<Body> {
     }
 }
 
-async fn confine_cookies(app: &App, request: &Parts, key: &Key, mut answer: Head) -> Head {
+async fn confine_cookies(app: &App, request: &Parts, key: &Key, mut response_head: Head) -> Head {
     let is_cookie =
         |(name, _): &mut (String, String)| name.eq_ignore_ascii_case(SET_COOKIE.as_str());
-    let cookies: Vec<String> = answer
+    let cookies: Vec<String> = response_head
         .headers
         .extract_if(.., is_cookie)
         .map(|(_, value)| value)
         .take(HEADERS_MAX)
         .collect();
     if cookies.is_empty() {
-        return answer;
+        return response_head;
     }
 
-    let of_owner = async {
+    let owner_classes = async {
         app.hosted
             .classes
             .of_owner(app.hosted.classes.get(&key.class).await.ok()??.owner)
             .await
             .ok()
     };
-    let classes = of_owner.await.unwrap_or_else(|| vec![key.class.clone()]);
-    let sent = request
+    let classes = owner_classes
+        .await
+        .unwrap_or_else(|| vec![key.class.clone()]);
+    let cookie_headers = request
         .headers
         .get_all(COOKIE)
         .iter()
         .filter_map(|header| header.to_str().ok());
 
-    let jar = Jar {
+    let scope = Jar {
         class: request.uri.path().split('/').nth(2).unwrap_or_default(),
         classes: &classes,
-        sent: sent.flat_map(|header| header.split(';')).collect(),
+        sent: cookie_headers
+            .flat_map(|header| header.split(';'))
+            .collect(),
         bytes_max: app.config.limits.http_head_bytes_max / 4,
     };
-    answer.headers.extend(
-        jar.confine(&cookies)
+    response_head.headers.extend(
+        scope
+            .confine(&cookies)
             .into_iter()
             .map(|cookie| (SET_COOKIE.as_str().to_owned(), cookie)),
     );
-    answer
+    response_head
 }
 
-fn streamed(head: Head, answering: Answering, lifetime: Option<Lifetime>) -> Response<Body> {
-    let parts = stream::try_unfold((answering, lifetime), async |(mut answering, lifetime)| {
-        match while_allowed(lifetime.as_ref(), answering.next()).await {
-            Some(Part::Body(body)) => Ok(Some((
-                Bytes::copy_from_slice(body.as_bytes()),
-                (answering, lifetime),
-            ))),
-            Some(Part::End) => Ok(None),
-            // Fail the body, so that the client can detect the truncation.
-            _ => Err("the agent's response ended unexpectedly"),
-        }
-    });
+fn streamed(head: Head, response_parts: Answering, lifetime: Option<Lifetime>) -> Response<Body> {
+    let parts = stream::try_unfold(
+        (response_parts, lifetime),
+        async |(mut response_parts, lifetime)| {
+            match while_allowed(lifetime.as_ref(), response_parts.next()).await {
+                Some(Part::Body(body)) => Ok(Some((
+                    Bytes::copy_from_slice(body.as_bytes()),
+                    (response_parts, lifetime),
+                ))),
+                Some(Part::End) => Ok(None),
+                // Fail the body, so that the client can detect the truncation.
+                _ => Err("the agent's response ended unexpectedly"),
+            }
+        },
+    );
 
     let mut response = Response::new(Body::from_stream(parts));
     *response.status_mut() = StatusCode::from_u16(head.status).unwrap_or_default();

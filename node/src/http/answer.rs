@@ -1,6 +1,7 @@
 //! The envelope of every REST response: `{data, meta: {request_id, timestamp}, errors}`.
 //!
-//! Handlers return an [`Answer`]; the router, which knows the request id, serializes it.
+//! Handlers return an [`Answer`]. The router serializes it, because only the router knows the
+//! request id.
 
 use std::collections::BTreeMap;
 
@@ -21,6 +22,7 @@ use super::list_filters::ListFilters;
 use super::revealed::{self, HoldsSecret};
 use super::unread::{IgnoredFields, RawRequest};
 
+/// A REST response that has not been serialized yet. It holds either data or an error.
 #[derive(Clone, Debug)]
 pub struct Answer {
     status: StatusCode,
@@ -125,7 +127,8 @@ impl Answer {
         })
     }
 
-    /// 200 with one page of a ranked list, of which `all` holds the start and, if there is more, one item beyond it.
+    /// 200 with one page of a ranked list. `all` must hold the list from its first item to the end
+    /// of the page, plus one more item if another page follows.
     pub fn ranked<T: Serialize>(mut all: Vec<T>, skipped: usize, limit: usize) -> Handled {
         let total = all.len();
         let end = skipped.saturating_add(limit);
@@ -141,7 +144,7 @@ impl Answer {
         )
     }
 
-    /// Says which state of a list this is.
+    /// Sets `meta.revision`, which identifies the version of the list that is returned.
     #[must_use]
     pub fn at_revision(mut self, revision: String) -> Self {
         if let Ok(content) = &mut self.content {
@@ -152,14 +155,14 @@ impl Answer {
 
     /// Adds deprecation headers, if any.
     #[must_use]
-    pub fn deprecated(mut self, by: Option<Deprecation>) -> Self {
+    pub fn deprecated(mut self, deprecation: Option<Deprecation>) -> Self {
         if let Ok(content) = &mut self.content {
-            content.deprecation = by;
+            content.deprecation = deprecation;
         }
         self
     }
 
-    /// Puts these fields at the top level of the response, beside the envelope's own.
+    /// Adds fields at the top level of the response, next to `data`, `meta` and `errors`.
     #[must_use]
     pub fn beside(mut self, fields: impl IntoIterator<Item = (&'static str, Json)>) -> Self {
         if let Ok(content) = &mut self.content {
@@ -198,18 +201,19 @@ impl Answer {
     }
 
     /// Lists ignored fields, and reports a rejected field under the alias that the client used.
-    pub fn compare(&mut self, sent: &RawRequest, unread: &IgnoredFields) {
-        self.ignored = unread.names(sent, self.content.is_ok());
+    pub fn compare(&mut self, request: &RawRequest, ignored_fields: &IgnoredFields) {
+        self.ignored = ignored_fields.names(request, self.content.is_ok());
         if let Err(refusal) = &mut self.content
             && let Some(field) = &refusal.field
-            && let Some(name) = unread.sent_as(sent, field)
+            && let Some(name) = ignored_fields.sent_as(request, field)
         {
             *refusal = refusal.clone().named(name);
         }
     }
 
-    /// Applies the ignored parameters that `is_field` accepts to the listed records.
-    pub fn filter(&mut self, sent: &RawRequest, is_field: impl Fn(&str) -> bool) {
+    /// Filters the listed records by the query parameters that the handler ignored, if `is_field`
+    /// says that a parameter names a field of the records.
+    pub fn filter(&mut self, request: &RawRequest, is_field: impl Fn(&str) -> bool) {
         let Ok(content) = self.content.as_mut() else {
             return;
         };
@@ -217,24 +221,22 @@ impl Answer {
             return;
         }
 
-        let filters = ListFilters::of(sent.uri(), |name| {
+        let filters = ListFilters::of(request.uri(), |name| {
             self.ignored.iter().any(|ignored| ignored == name) && is_field(name)
         });
-        let Some(mut records) = content
-            .data
-            .parse::<Vec<Json>>()
-            .ok()
-            .filter(|_| !filters.is_empty())
-        else {
+        if filters.is_empty() {
+            return;
+        }
+        let Ok(mut records) = content.data.parse::<Vec<Json>>() else {
             return;
         };
 
-        let listed = records.len() as u64;
+        let unfiltered_count = records.len() as u64;
         records.retain(|record| filters.matches(record));
-        if let Some(pagination) = content
-            .pagination
-            .as_mut()
-            .filter(|pagination| pagination.total_count == listed)
+
+        // The filtered total is known only if this page held the entire list.
+        if let Some(pagination) = &mut content.pagination
+            && pagination.total_count == unfiltered_count
         {
             pagination.total_count = records.len() as u64;
         }
@@ -243,6 +245,7 @@ impl Answer {
         self.ignored.retain(|name| !filters.has(name));
     }
 
+    /// Serializes the envelope and sets the response headers.
     #[must_use]
     pub fn render(self, request_id: &str, now: Timestamp) -> Response<Body> {
         #[derive(Serialize)]
@@ -290,7 +293,8 @@ impl Answer {
             details: refusal.response(),
         });
 
-        // Put together here, because serde would parse the data once more to pass it on.
+        // The body is assembled by hand, because serde would parse the already serialized data
+        // again.
         let data = content.map_or(&null, |content| &content.data).as_bytes();
         let mut body = Vec::with_capacity(data.len() + 128);
         body.extend_from_slice(b"{\"data\":");
@@ -303,10 +307,12 @@ impl Answer {
         }
 
         body.push(b'}');
+
         let mut response = Response::new(Body::from(body));
         *response.status_mut() = self.status;
         if let Err(refusal) = &self.content {
-            // For transports that must report the error in another form, such as event streams.
+            // Event streams and other transports read this extension to report the error in their
+            // own format.
             response.extensions_mut().insert(refusal.clone());
             response
                 .headers_mut()
@@ -320,12 +326,7 @@ impl Answer {
                 .insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
         }
 
-        if let Some(deprecation) = self
-            .content
-            .as_ref()
-            .ok()
-            .and_then(|content| content.deprecation)
-        {
+        if let Some(deprecation) = content.and_then(|content| content.deprecation) {
             for (name, text) in [
                 ("deprecation", deprecation.deprecation_header()),
                 ("sunset", deprecation.sunset_header()),
@@ -351,7 +352,8 @@ impl Answer {
     }
 }
 
-/// The `Content-Range` of a 416. It tells a client that resumes a download whether it already has the whole file.
+/// Returns the `Content-Range` header for a 416 response. A client that resumes a download uses the
+/// size to see whether it already has the whole file.
 fn unsatisfied_range(refusal: &Refusal) -> Option<HeaderValue> {
     if refusal.code != ErrorCode::RangeNotSatisfiable {
         return None;
@@ -360,14 +362,15 @@ fn unsatisfied_range(refusal: &Refusal) -> Option<HeaderValue> {
     HeaderValue::try_from(format!("bytes */{}", size.as_str())).ok()
 }
 
-/// Appends a field to an object that already has one.
+/// Appends a field to a JSON object that already has at least one field.
 fn push_field(body: &mut Vec<u8>, name: &'static str, value: &(impl Serialize + ?Sized)) {
     body.extend([b",\"", name.as_bytes(), b"\":"].into_iter().flatten());
-    // Neither a `Vec` nor the envelope's types have an error to give.
-    let _infallible = serde_json::to_writer(body, value);
+    // Writing to a `Vec` cannot fail, and neither can serializing the envelope's types.
+    let _ = serde_json::to_writer(body, value);
 }
 
 impl IntoResponse for Answer {
+    /// Returns an empty response that carries `self` as an extension, for the router to render.
     fn into_response(self) -> Response<Body> {
         let mut response = Response::new(Body::empty());
         *response.status_mut() = self.status;

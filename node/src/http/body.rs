@@ -12,7 +12,6 @@ use muster_protocol::base::charset;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use serde::de::IgnoredAny;
 
-/// Supported content encodings.
 const PACKINGS: &str = "gzip, deflate";
 /// Recognised content encodings, including unsupported ones.
 const KNOWN_PACKINGS: [&str; 7] = [
@@ -24,15 +23,14 @@ const KNOWN_PACKINGS: [&str; 7] = [
     "compress",
     "x-compress",
 ];
-/// Maximum number of stacked encodings.
 const LAYERS_MAX: usize = 2;
 
 /// Whether the headers say that the body is compressed.
 pub fn claims_packing(headers: &HeaderMap) -> bool {
-    packings(headers).iter().any(|packing| {
+    packings(headers).iter().any(|encoding| {
         KNOWN_PACKINGS
             .iter()
-            .any(|known| packing.eq_ignore_ascii_case(known))
+            .any(|known| encoding.eq_ignore_ascii_case(known))
     })
 }
 
@@ -40,7 +38,7 @@ pub fn claims_packing(headers: &HeaderMap) -> bool {
 pub fn is_packed(headers: &HeaderMap, body: &[u8]) -> bool {
     packings(headers)
         .last()
-        .is_some_and(|packing| !is_plain(packing, body, content_type(headers)))
+        .is_some_and(|encoding| !is_plain(encoding, body, content_type(headers)))
 }
 
 fn content_type(headers: &HeaderMap) -> Option<&str> {
@@ -49,9 +47,9 @@ fn content_type(headers: &HeaderMap) -> Option<&str> {
         .and_then(|value| value.to_str().ok())
 }
 
-/// Whether a body is uncompressed despite its `Content-Encoding`. Clients put charsets and media
-/// types there, and proxies decompress without removing it.
-fn is_plain(packing: &str, body: &[u8], content_type: Option<&str>) -> bool {
+/// Whether a body is uncompressed despite its `Content-Encoding`. Some clients put a charset or
+/// media type in that header, and some proxies decompress the body but leave the header.
+fn is_plain(encoding: &str, body: &[u8], content_type: Option<&str>) -> bool {
     let text = in_utf8(body, content_type);
     let Ok(text) = std::str::from_utf8(&text) else {
         return false;
@@ -59,7 +57,7 @@ fn is_plain(packing: &str, body: &[u8], content_type: Option<&str>) -> bool {
 
     if KNOWN_PACKINGS
         .iter()
-        .any(|known| packing.eq_ignore_ascii_case(known))
+        .any(|known| encoding.eq_ignore_ascii_case(known))
     {
         // Only JSON can be reliably told apart from all of these encodings by its first bytes.
         let mut values = serde_json::Deserializer::from_str(text).into_iter::<IgnoredAny>();
@@ -81,8 +79,8 @@ fn packings(headers: &HeaderMap) -> Vec<&str> {
 /// Decompresses a body, transcodes it to UTF-8 and updates the headers.
 ///
 /// # Errors
-/// `unsupported_media_type` for an unsupported encoding, `malformed_request` for corrupt data, and
-/// `payload_too_large` if the result exceeds `bytes_max`.
+/// Fails with `unsupported_media_type` for an unsupported encoding, `malformed_request` for corrupt
+/// data, and `payload_too_large` if the result exceeds `bytes_max`.
 pub fn plain(headers: &mut HeaderMap, mut body: Bytes, bytes_max: usize) -> Result<Bytes, Refusal> {
     if body.is_empty() {
         // An empty body is not compressed, whatever its headers say.
@@ -90,16 +88,16 @@ pub fn plain(headers: &mut HeaderMap, mut body: Bytes, bytes_max: usize) -> Resu
         return Ok(body);
     }
 
-    let packings = packings(headers);
-    let layers = packings.len();
-    for packing in packings.into_iter().rev() {
-        if is_plain(packing, &body, content_type(headers)) {
+    let encodings = packings(headers);
+    let layers = encodings.len();
+    for encoding in encodings.into_iter().rev() {
+        if is_plain(encoding, &body, content_type(headers)) {
             break;
         }
         if layers > LAYERS_MAX {
             return Err(unread_packing("compressed more than twice"));
         }
-        body = unpack(packing, &body, bytes_max)?.into();
+        body = unpack(encoding, &body, bytes_max)?.into();
     }
 
     if headers.remove(CONTENT_ENCODING).is_some() {
@@ -121,50 +119,55 @@ pub fn plain(headers: &mut HeaderMap, mut body: Bytes, bytes_max: usize) -> Resu
     Ok(text)
 }
 
-fn unread_packing(what: &str) -> Refusal {
+fn unread_packing(problem: &str) -> Refusal {
     let message = format!(
-        "the body is {what}. Send it uncompressed, or with Content-Encoding: gzip or deflate"
+        "the body is {problem}. Send it uncompressed, or with Content-Encoding: gzip or deflate"
     );
     Refusal::saying(ErrorCode::UnsupportedMediaType, message).with("accepted", PACKINGS)
 }
 
-fn unpack(packing: &str, body: &[u8], bytes_max: usize) -> Result<Vec<u8>, Refusal> {
-    let is = |name| packing.eq_ignore_ascii_case(name);
-    if is("gzip") || is("x-gzip") {
-        return read_within(MultiGzDecoder::new(body), packing, bytes_max);
+fn unpack(encoding: &str, body: &[u8], bytes_max: usize) -> Result<Vec<u8>, Refusal> {
+    let encoding_is = |name| encoding.eq_ignore_ascii_case(name);
+    if encoding_is("gzip") || encoding_is("x-gzip") {
+        return read_within(MultiGzDecoder::new(body), encoding, bytes_max);
     }
 
-    if is("deflate") {
+    if encoding_is("deflate") {
         // The standard requires a zlib header, but some clients send raw deflate.
-        let has_frame = matches!(body, [first, second, ..]
+        let has_zlib_header = matches!(body, [first, second, ..]
             if first & 0x0F == 8 && u16::from_be_bytes([*first, *second]) % 31 == 0);
-        return if has_frame {
-            read_within(ZlibDecoder::new(body), packing, bytes_max)
+        return if has_zlib_header {
+            read_within(ZlibDecoder::new(body), encoding, bytes_max)
         } else {
-            read_within(DeflateDecoder::new(body), packing, bytes_max)
+            read_within(DeflateDecoder::new(body), encoding, bytes_max)
         };
     }
 
-    let known = KNOWN_PACKINGS.into_iter().find(|name| is(name));
-    Err(unread_packing(
-        &known.map_or("in an unsupported encoding".to_owned(), |name| {
-            format!("encoded with {name}, which is unsupported")
-        }),
-    ))
+    let problem = match KNOWN_PACKINGS.into_iter().find(|name| encoding_is(name)) {
+        Some(name) => format!("encoded with {name}, which is unsupported"),
+        None => "in an unsupported encoding".to_owned(),
+    };
+    Err(unread_packing(&problem))
 }
 
 /// Reads at most `bytes_max + 1` bytes, enough to detect an oversized body.
-fn read_within(unpacked: impl Read, packing: &str, bytes_max: usize) -> Result<Vec<u8>, Refusal> {
+fn read_within(
+    decompressor: impl Read,
+    encoding: &str,
+    bytes_max: usize,
+) -> Result<Vec<u8>, Refusal> {
     let mut text = Vec::new();
-    let read = unpacked.take(bytes_max as u64 + 1).read_to_end(&mut text);
+    let read = decompressor
+        .take(bytes_max as u64 + 1)
+        .read_to_end(&mut text);
     if text.len() > bytes_max {
         return Err(ErrorCode::PayloadTooLarge.into());
     }
 
     read.map_err(|_| {
-        let packing = packing.to_ascii_lowercase();
+        let encoding = encoding.to_ascii_lowercase();
         let message = format!(
-            "Content-Encoding is {packing}, but the body is truncated or is not in that encoding"
+            "Content-Encoding is {encoding}, but the body is truncated or is not in that encoding"
         );
         Refusal::saying(ErrorCode::MalformedRequest, message)
     })?;
@@ -174,8 +177,8 @@ fn read_within(unpacked: impl Read, packing: &str, bytes_max: usize) -> Result<V
 /// Transcodes to UTF-8 and strips any byte-order mark. Text in an unknown encoding is left
 /// unchanged.
 pub fn in_utf8<'a>(body: &'a [u8], content_type: Option<&str>) -> Cow<'a, [u8]> {
-    if let Some((encoding, mark)) = Encoding::for_bom(body) {
-        return decoded(encoding, &body[mark..]);
+    if let Some((encoding, bom_len)) = Encoding::for_bom(body) {
+        return decoded(encoding, &body[bom_len..]);
     }
     if let Some(encoding) = utf16(body) {
         return decoded(encoding, body);
@@ -186,7 +189,8 @@ pub fn in_utf8<'a>(body: &'a [u8], content_type: Option<&str>) -> Cow<'a, [u8]> 
     charset::declared(content_type).map_or(Cow::Borrowed(body), |encoding| decoded(encoding, body))
 }
 
-/// Which UTF-16 a body is in, if any.
+/// Returns the UTF-16 encoding (big or little endian) of the body, or `None` if the body is not
+/// UTF-16.
 pub(super) fn utf16(body: &[u8]) -> Option<&'static Encoding> {
     // JSON starts with ASCII, so one zero in the first two bytes identifies UTF-16 without a BOM.
     match body {
@@ -219,11 +223,11 @@ pub fn essence(content_type: Option<&str>) -> String {
 
 /// Whether the content type is missing or means JSON, including aliases that strict parsers reject.
 fn is_json_by_another_name(content_type: Option<&str>) -> bool {
-    let essence = essence(content_type);
+    let media_type = essence(content_type);
     matches!(
-        &*essence,
+        &*media_type,
         "" | "application/json" | "text/json" | "text/x-json" | "application/x-json"
-    ) || essence.starts_with("application/") && essence.ends_with("+json")
+    ) || media_type.starts_with("application/") && media_type.ends_with("+json")
 }
 
 #[cfg(test)]

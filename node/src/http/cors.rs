@@ -17,12 +17,16 @@ pub fn is_preflight<B>(request: &Request<B>) -> bool {
 }
 
 /// Answers a preflight request, allowing `methods` and all requested headers.
-pub fn preflight(asked: &HeaderMap, status: StatusCode, methods: HeaderValue) -> Response<Body> {
+pub fn preflight(
+    request_headers: &HeaderMap,
+    status: StatusCode,
+    methods: HeaderValue,
+) -> Response<Body> {
     let mut response = muster_http::empty(status);
     let headers = response.headers_mut();
     headers.insert(ACCESS_CONTROL_ALLOW_METHODS, methods);
-    if let Some(wanted) = asked.get(ACCESS_CONTROL_REQUEST_HEADERS) {
-        headers.insert(ACCESS_CONTROL_ALLOW_HEADERS, wanted.clone());
+    if let Some(requested_headers) = request_headers.get(ACCESS_CONTROL_REQUEST_HEADERS) {
+        headers.insert(ACCESS_CONTROL_ALLOW_HEADERS, requested_headers.clone());
     }
     headers.insert(ACCESS_CONTROL_MAX_AGE, HeaderValue::from_static("3600"));
     response
@@ -31,13 +35,13 @@ pub fn preflight(asked: &HeaderMap, status: StatusCode, methods: HeaderValue) ->
 /// Headers that scripts of another origin may read.
 const EXPOSED: &str = "accept-ranges, content-disposition, content-range, etag, idempotency-replayed, mcp-session-id, mcp-protocol-version, retry-after, x-ratelimit-limit, x-ratelimit-remaining, x-request-id, x-should-retry";
 
-/// Lets scripts of allowed origins read the answer. No credential is ambient, so all origins may by
-/// default.
+/// Lets scripts from allowed origins read the response. All origins are allowed by default, which
+/// is safe because browsers never attach an API credential automatically, as they do with cookies.
 pub fn allow_origin(policy: &OriginPolicy, origin: Option<&HeaderValue>, headers: &mut HeaderMap) {
     let Some(origin) = origin else { return };
     match policy {
         OriginPolicy::Any => {
-            // Hosted code may have set this header itself.
+            // The code of a hosted agent may have set this header itself.
             headers
                 .entry(ACCESS_CONTROL_ALLOW_ORIGIN)
                 .or_insert(HeaderValue::from_static("*"));

@@ -13,13 +13,13 @@ pub fn presented_secret(headers: &HeaderMap) -> Option<Secret> {
     own_secret(headers).or_else(|| borrowed_secret(headers))
 }
 
-/// The secret in this server's own credential headers.
+/// Returns the secret in `X-API-Key`, `API-Key` or `Authorization`, if the header's value is ASCII.
 pub fn own_secret(headers: &HeaderMap) -> Option<Secret> {
     secret_in(headers, |value| value.to_str().ok())
 }
 
-/// The secret in a shared header. Gateways put their own key in `apikey`, so this is only a
-/// fallback.
+/// Searches more leniently: it accepts non-ASCII values and the `apikey` header. API gateways put
+/// their own key in `apikey`, so callers use this only as a fallback.
 pub fn borrowed_secret(headers: &HeaderMap) -> Option<Secret> {
     // Read as UTF-8, because a pasted key may include non-ASCII whitespace.
     let text = |value| std::str::from_utf8(HeaderValue::as_bytes(value)).ok();
@@ -37,21 +37,22 @@ fn secret_in<'a>(
     text: impl Fn(&'a HeaderValue) -> Option<&'a str>,
 ) -> Option<Secret> {
     let texts = |name: &str| headers.get_all(name).into_iter().filter_map(&text);
-    let alone = ["x-api-key", "api-key"]
+    let from_key_header = ["x-api-key", "api-key"]
         .iter()
         .find_map(|name| texts(name).find_map(Secret::presented));
-    alone.or_else(|| {
+    from_key_header.or_else(|| {
         texts(AUTHORIZATION.as_str())
             .filter_map(bearer)
             .find_map(Secret::presented)
     })
 }
 
-/// The bearer token in a header value, stripped of copy-and-paste residue.
+/// Returns the bearer token in a header value, without the wrapping characters that copying and
+/// pasting may have added.
 fn bearer(value: &str) -> Option<&str> {
-    let (scheme, shown) = value.trim().split_once(char::is_whitespace)?;
-    let shown = without_wrapping(shown);
-    Some(shown).filter(|shown| scheme.eq_ignore_ascii_case("bearer") && !shown.is_empty())
+    let (scheme, token) = value.trim().split_once(char::is_whitespace)?;
+    let token = without_wrapping(token);
+    Some(token).filter(|token| scheme.eq_ignore_ascii_case("bearer") && !token.is_empty())
 }
 
 /// The first bearer token in the headers, in any format.
@@ -63,14 +64,15 @@ pub fn shown_bearer(headers: &HeaderMap) -> Option<&str> {
         .find_map(bearer)
 }
 
-/// Whether a text holds a credential of this server.
+/// Whether the text contains a credential of this server.
 #[must_use]
 pub fn reveals(app: &App, text: &str) -> bool {
     let text = percent_decode_str(text).decode_utf8_lossy();
     let mut words = text.split(|letter: char| !letter.is_ascii_alphanumeric() && letter != '_');
 
-    // The operator's token can be any text. A short one is not filtered, because the filter would
-    // be an oracle for guesses that bypass the lockout.
+    // The operator's token can be any text, so whole values are compared with it. A guessable token
+    // is never matched. Otherwise an attacker could test guesses here and bypass the lockout for
+    // failed logins.
     let mut values = [
         Some(&*text),
         text.split_once([' ', '=']).map(|(_, value)| value),

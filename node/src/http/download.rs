@@ -1,5 +1,5 @@
-//! Answers a request for a file's bytes. It reads one piece at a time, as fast as the client takes
-//! them.
+//! Serves the bytes of a stored file, with support for range requests. Files are stored in
+//! fixed-size pieces, and the next piece is read only when the client is ready for it.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -35,24 +35,24 @@ impl Download {
         }
 
         let piece_bytes = u64::from(self.file.piece_bytes.max(1));
-        let share = AnswerShare::default();
+        let memory_permit = AnswerShare::default();
         self.app
             .admission
             .reserve_answer(
                 self.tenant,
                 piece_bytes.min(self.file.size) as usize,
-                &share,
+                &memory_permit,
             )
             .await;
 
-        let number = self.range.start / piece_bytes;
-        let piece = self.app.core.files.piece(&self.file, number).await?;
-        let first = number * piece_bytes;
-        let end = self.range.end.min(first + piece.len() as u64);
+        let piece_index = self.range.start / piece_bytes;
+        let piece = self.app.core.files.piece(&self.file, piece_index).await?;
+        let piece_offset = piece_index * piece_bytes;
+        let end = self.range.end.min(piece_offset + piece.len() as u64);
         let start = std::mem::replace(&mut self.range.start, end);
-        Ok(Some(share.hold(
-            piece.slice((start - first) as usize..(end - first) as usize),
-        )))
+        Ok(Some(memory_permit.hold(piece.slice(
+            (start - piece_offset) as usize..(end - piece_offset) as usize,
+        ))))
     }
 }
 
@@ -60,13 +60,13 @@ fn text(headers: &HeaderMap, name: HeaderName) -> Option<&str> {
     headers.get(name)?.to_str().ok()
 }
 
-/// A failure after the first piece closes the connection, and the client notices that bytes are
-/// missing.
+/// Responds with the file, or with the requested range of it. If reading fails after the first
+/// piece, the connection is closed, and the client notices that bytes are missing.
 pub async fn respond(
     app: &Arc<App>,
     tenant: Tenant,
     file: StoredFile,
-    asked: &HeaderMap,
+    request_headers: &HeaderMap,
 ) -> Result<Response<Body>, Refusal> {
     let size = file.size;
     let tag = entity_tag(&file);
@@ -75,23 +75,30 @@ pub async fn respond(
         response = response.header(name, value);
     }
 
-    let invalid = |_| Refusal::from(ErrorCode::Internal);
-    if text(asked, IF_NONE_MATCH).is_some_and(|known| known == "*" || known.contains(&tag)) {
+    let internal_error = |_| Refusal::from(ErrorCode::Internal);
+    if text(request_headers, IF_NONE_MATCH)
+        .is_some_and(|client_tag| client_tag == "*" || client_tag.contains(&tag))
+    {
         return response
             .status(StatusCode::NOT_MODIFIED)
             .body(Body::empty())
-            .map_err(invalid);
+            .map_err(internal_error);
     }
 
-    let range =
-        text(asked, RANGE).filter(|_| text(asked, IF_RANGE).is_none_or(|known| known == tag));
+    // With `If-Range`, the client wants the range only if the file has not changed.
+    let is_unchanged = text(request_headers, IF_RANGE).is_none_or(|client_tag| client_tag == tag);
+    let range = if is_unchanged {
+        text(request_headers, RANGE)
+    } else {
+        None
+    };
     let range = match range.map_or(Wanted::Whole, |range| Wanted::read(range, size)) {
         Wanted::Whole => 0..size,
         Wanted::Part(range) => {
-            let told = format!("bytes {}-{}/{size}", range.start, range.end - 1);
+            let content_range = format!("bytes {}-{}/{size}", range.start, range.end - 1);
             response = response
                 .status(StatusCode::PARTIAL_CONTENT)
-                .header(CONTENT_RANGE, told);
+                .header(CONTENT_RANGE, content_range);
             range
         }
         Wanted::Unsatisfiable => {
@@ -100,30 +107,33 @@ pub async fn respond(
     };
 
     response = response.header(CONTENT_LENGTH, HeaderValue::from(range.end - range.start));
-    let is_whole = range == (0..size);
+    let is_entire_file = range == (0..size);
     let mut download = Download {
         app: app.clone(),
         tenant,
         file,
         range,
     };
-    let first = Box::pin(download.next()).await?;
-    if is_whole
-        && let Some(served) =
-            download::type_with_charset(&download.file, first.as_deref().unwrap_or_default())
-        && let (Some(headers), Ok(served)) =
-            (response.headers_mut(), HeaderValue::from_str(&served))
+
+    let first_piece = Box::pin(download.next()).await?;
+    if is_entire_file
+        && let Some(content_type) =
+            download::type_with_charset(&download.file, first_piece.as_deref().unwrap_or_default())
+        && let (Some(headers), Ok(content_type)) =
+            (response.headers_mut(), HeaderValue::from_str(&content_type))
     {
-        headers.insert(CONTENT_TYPE, served);
+        headers.insert(CONTENT_TYPE, content_type);
     }
 
-    let rest = stream::try_unfold(download, |mut download| async move {
+    let remaining_pieces = stream::try_unfold(download, |mut download| async move {
         Box::pin(download.next())
             .await
             .map(|bytes| bytes.map(|bytes| (bytes, download)))
     });
-    let pieces = stream::iter(first.map(Ok))
-        .chain(rest)
+    let pieces = stream::iter(first_piece.map(Ok))
+        .chain(remaining_pieces)
         .map_err(|refusal| std::io::Error::other(refusal.code.reason()));
-    response.body(Body::from_stream(pieces)).map_err(invalid)
+    response
+        .body(Body::from_stream(pieces))
+        .map_err(internal_error)
 }

@@ -1,8 +1,8 @@
 //! A handler together with its part of the OpenAPI document.
 //!
-//! axum compiles several types for each handler, and for each of them the compiler proves anew that
-//! the handler's future is `Send`. That was half the time of compiling this crate, so handlers
-//! reach axum as a [`BoxedHandler`].
+//! axum instantiates several types for each handler, and for each type the compiler proves again
+//! that the handler's future is `Send`. That can take half of this crate's compile time, so
+//! handlers are passed to axum as a [`BoxedHandler`].
 
 use std::sync::Arc;
 
@@ -41,7 +41,8 @@ pub struct Endpoint {
     pub handler: BoxedHandler,
     pub path: String,
     pub methods: Vec<HttpMethod>,
-    /// Functions, so that a node which is never asked for its document does not build it.
+    /// This field and the next are functions, so that the OpenAPI document is built only on
+    /// request.
     pub operation: fn() -> Operation,
     pub add_schemas: fn(&mut Vec<(String, RefOr<Schema>)>),
 }

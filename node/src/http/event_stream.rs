@@ -1,5 +1,6 @@
-//! A response of server-sent events, for every door that streams. It counts as a connection of its
-//! credential, so a revocation or a drain ends it.
+//! Sends a response as server-sent events. All streaming HTTP endpoints use this module. The
+//! response is registered as a connection of the caller's credential, so it ends when the
+//! credential is revoked or the node shuts down.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -24,7 +25,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::app::App;
 
-/// What a quiet response sends, and how often, so that proxies and clients keep it open.
+/// The text that an idle stream sends periodically, so that proxies and clients keep it open.
 #[derive(Clone, Copy)]
 pub struct KeepAlive {
     pub every: Duration,
@@ -41,20 +42,21 @@ impl KeepAlive {
 /// How long a cancelled stream waits for its peer to read pending output.
 const LINGER_MS: u64 = 2_000;
 
-/// Streams `events`, each item of which holds whole encoded events. The next is asked for only when
-/// the connection can take it. With `cut`, a peer that stops reading is disconnected.
+/// Streams `events`, whose items must each hold complete encoded events. The next item is polled
+/// only when the connection can take it. If `abort` is given, a client that stops reading is
+/// disconnected.
 pub fn respond(
     app: &App,
     principal: &Principal,
     description: Description,
-    cut: Option<Arc<ConnectionAbort>>,
+    abort: Option<Arc<ConnectionAbort>>,
     keep_alive: KeepAlive,
     events: BoxStream<'static, Bytes>,
 ) -> Response<Body> {
     let control = Arc::new(Control {
         description,
         ended: app.closing.child_token(),
-        cut,
+        cut: abort,
         stall_ms: app.config.limits.reader_stall_timeout_ms,
         handed_at_ms: AtomicU64::new(0),
     });
@@ -72,10 +74,10 @@ pub fn respond(
     };
 
     let span = Span::current();
-    let portions = stream::unfold(sender, move |mut sender| {
+    let chunks = stream::unfold(sender, move |mut sender| {
         span.instrument(async { Some((Ok::<_, Infallible>(sender.portion().await?), sender)) })
     });
-    let mut response = Response::new(Body::from_stream(portions));
+    let mut response = Response::new(Body::from_stream(chunks));
     set_headers(response.headers_mut());
     response
 }
@@ -91,7 +93,7 @@ struct Sender {
 }
 
 impl Sender {
-    /// The next portion for the connection; `None` at the end.
+    /// Returns the next bytes to send, or `None` at the end of the stream.
     async fn portion(&mut self) -> Option<Bytes> {
         self.control.handed_at_ms.store(0, Ordering::Relaxed);
         if self.unsent.is_empty() {
@@ -111,12 +113,13 @@ impl Sender {
     }
 }
 
-/// Bytes passed to the connection at a time; it polls again after sending about that much.
+/// How many bytes are passed to the connection at a time. The connection polls again after sending
+/// about this much.
 const PORTION_BYTES: usize = 16 * 1024;
 
-/// The length of the leading complete events: about `bytes`, and at least one event. Each portion
-/// becomes an HTTP/1.1 chunk, and Python's `sseclient` does not strip chunk framing: it tolerates
-/// it between events, but not within one.
+/// Returns the length of the complete events at the start of `text`: about `bytes`, and at least
+/// one event. Events must not be split, because each piece becomes an HTTP/1.1 chunk. Python's
+/// `sseclient` does not strip chunk framing, and tolerates it only between events.
 fn whole_events(text: &[u8], bytes: usize) -> usize {
     const END: &[u8] = b"\n\n";
     if text.len() <= bytes {
@@ -129,14 +132,14 @@ fn whole_events(text: &[u8], bytes: usize) -> usize {
     last_end.or_else(next_end).unwrap_or(text.len())
 }
 
-/// The stream as the registry of connections sees it.
+/// The handle through which the connection registry lists and ends this stream.
 struct Control {
     description: Description,
     ended: CancellationToken,
     cut: Option<Arc<ConnectionAbort>>,
     stall_ms: u64,
-    /// When the pending portion was passed to the connection, on the monotonic clock; 0 if none is
-    /// pending.
+    /// When the last chunk was passed to the connection, on the monotonic clock. It is 0 once the
+    /// connection has asked for more.
     handed_at_ms: AtomicU64,
 }
 
@@ -151,14 +154,21 @@ impl Connection for Control {
 
     /// Disconnects a peer that has stopped reading.
     fn end_if_idle(&self, now_ms: u64) {
-        let Some(cut) = &self.cut else { return };
-        let handed_at_ms = self.handed_at_ms.load(Ordering::Relaxed);
-        let ended = self.ended.is_cancelled();
-        let timeout_ms = if ended { LINGER_MS } else { self.stall_ms };
-        if handed_at_ms == 0 || now_ms.saturating_sub(handed_at_ms) < timeout_ms || cut.is_done() {
+        let Some(abort) = &self.cut else { return };
+        let pending_since_ms = self.handed_at_ms.load(Ordering::Relaxed);
+        let has_ended = self.ended.is_cancelled();
+        let timeout_ms = if has_ended { LINGER_MS } else { self.stall_ms };
+        if pending_since_ms == 0
+            || now_ms.saturating_sub(pending_since_ms) < timeout_ms
+            || abort.is_done()
+        {
             return;
         }
-        if ended { cut.now() } else { cut.stalled() }
+        if has_ended {
+            abort.now()
+        } else {
+            abort.stalled()
+        }
     }
 }
 
@@ -172,19 +182,19 @@ pub fn set_headers(headers: &mut HeaderMap) {
         CACHE_CONTROL,
         HeaderValue::from_static(event_stream::CACHE_CONTROL),
     );
-    // A proxy that buffers would hold tokens back.
+    // This stops nginx from buffering the response, which would delay the model's tokens.
     headers.insert("x-accel-buffering", HeaderValue::from_static("no"));
 }
 
 /// Whether `Accept` lists `text/event-stream`.
 #[must_use]
 pub fn is_accepted(headers: &HeaderMap) -> bool {
-    let names_it = |value: &HeaderValue| {
+    let lists_event_stream = |value: &HeaderValue| {
         value
             .to_str()
             .is_ok_and(|value| value.to_ascii_lowercase().contains("text/event-stream"))
     };
-    headers.get_all(ACCEPT).iter().any(names_it)
+    headers.get_all(ACCEPT).iter().any(lists_event_stream)
 }
 
 #[cfg(test)]

@@ -1,10 +1,11 @@
-//! What a request's headers say of the address that its client has used.
+//! Reconstructs the URL that the client used, from `Host` and the forwarding headers that proxies
+//! add.
 
 use http::header::{HOST, HeaderMap};
 use http::uri::{Authority, Uri};
 
-/// A header's first value. Behind several proxies, that value comes from the proxy that the client
-/// spoke to.
+/// Returns a header's first value. Behind several proxies, the first value comes from the proxy
+/// closest to the client.
 fn first(headers: &HeaderMap, name: &str) -> String {
     let list = headers
         .get(name)
@@ -17,7 +18,8 @@ fn first(headers: &HeaderMap, name: &str) -> String {
         .to_ascii_lowercase()
 }
 
-/// What `X-Forwarded-<name>` and the parameter `name` of `Forwarded` say.
+/// Returns the value of `X-Forwarded-<name>` and that of the parameter `name` in `Forwarded`. A
+/// missing value is empty.
 fn told(headers: &HeaderMap, name: &str) -> [String; 2] {
     let standard = first(headers, "forwarded").replace('"', "");
     let value = standard
@@ -47,7 +49,7 @@ pub fn host(headers: &HeaderMap, uri: &Uri) -> Authority {
         .unwrap_or(Authority::from_static("localhost"))
 }
 
-/// The host that a proxy has replaced.
+/// Returns the host that the client requested, if a proxy reports one.
 #[must_use]
 pub fn original_host(headers: &HeaderMap) -> Option<Authority> {
     told(headers, "host")
@@ -58,11 +60,11 @@ pub fn original_host(headers: &HeaderMap) -> Option<Authority> {
 /// The path prefix from `X-Forwarded-Prefix`: `/agents` for `/agents/mcp/sse`.
 #[must_use]
 pub fn prefix(headers: &HeaderMap) -> String {
-    let told = headers
+    let header_value = headers
         .get("x-forwarded-prefix")
         .and_then(|prefix| prefix.to_str().ok())
         .unwrap_or_default();
-    let prefix = told.trim().trim_end_matches('/');
+    let prefix = header_value.trim().trim_end_matches('/');
     let is_path =
         prefix.starts_with('/') && !prefix.starts_with("//") && !prefix.contains(['?', '#', '\\']);
     if is_path {
@@ -72,20 +74,20 @@ pub fn prefix(headers: &HeaderMap) -> String {
     }
 }
 
-/// The server's address as the client has used it, without a slash at its end. Only a trusted proxy
-/// may change it.
+/// Returns the server's URL as the client used it, without a trailing slash. Forwarding headers
+/// count only if the request came through a trusted proxy.
 #[must_use]
 pub fn base_url(headers: &HeaderMap, uri: &Uri, is_proxied: bool, has_tls: bool) -> String {
-    let trusted = if is_proxied {
+    let trusted_headers = if is_proxied {
         headers
     } else {
         &HeaderMap::new()
     };
-    let scheme = if has_tls || is_secure(trusted) {
+    let scheme = if has_tls || is_secure(trusted_headers) {
         "https"
     } else {
         "http"
     };
-    let host = original_host(trusted).unwrap_or_else(|| host(headers, uri));
-    format!("{scheme}://{host}{}", prefix(trusted))
+    let host = original_host(trusted_headers).unwrap_or_else(|| host(headers, uri));
+    format!("{scheme}://{host}{}", prefix(trusted_headers))
 }

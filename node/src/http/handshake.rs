@@ -1,5 +1,6 @@
-//! Handshake steps shared by WebSocket and long-poll on the Phoenix mounts: finding the credential,
-//! authenticating it, and reporting a rejection.
+//! Handshake steps shared by the WebSocket and long-poll transports of Phoenix sockets: finding the
+//! credential, authenticating it, and reporting a rejection. A mount is one of the URL paths at
+//! which the server accepts Phoenix sockets.
 
 use std::net::IpAddr;
 
@@ -59,29 +60,29 @@ pub(crate) fn shown_secret(
     token: Option<&str>,
     headers: &HeaderMap,
 ) -> Option<Secret> {
-    let called = |name: &str, wanted: &str| {
+    let name_matches = |name: &str, alias: &str| {
         let letters = name.bytes().filter(u8::is_ascii_alphanumeric);
         letters
             .map(|letter| letter.to_ascii_lowercase())
-            .eq(wanted.bytes())
+            .eq(alias.bytes())
     };
 
-    let parameter = |wanted: &str| {
+    let find_alias = |alias: &str| {
         params
             .iter()
-            .filter(|(name, _)| called(name, wanted))
+            .filter(|(name, _)| name_matches(name, alias))
             .find_map(|(_, value)| match value {
                 Param::Text(text) => Secret::presented(text),
                 Param::Map(_) => None,
             })
     };
     own_shown(mount, params, token, headers)
-        .or_else(|| OTHER_PARAMETERS.into_iter().find_map(parameter))
+        .or_else(|| OTHER_PARAMETERS.into_iter().find_map(find_alias))
         .or_else(|| borrowed_secret(headers))
 }
 
-/// Like [`shown_secret`], but only under this server's own names, whose values are certain to be
-/// credentials.
+/// Like [`shown_secret`], but ignores the aliases, so the result is certain to be meant as a
+/// credential.
 pub(crate) fn own_shown(
     mount: Mount,
     params: &Params,
@@ -95,19 +96,22 @@ pub(crate) fn own_shown(
         .or_else(|| own_secret(headers))
 }
 
-/// Authenticates the secret and reserves a socket slot.
+/// Authenticates the secret, and takes a permit from the credential's limit of open sockets.
 pub(crate) async fn connect(
     app: &App,
     mount: Mount,
     params: &Params,
-    shown: Option<&Secret>,
+    secret: Option<&Secret>,
     address: IpAddr,
 ) -> Result<(Principal, Place), Refusal> {
-    let choice = match mount {
+    let requested_agent_id = match mount {
         Mount::Main | Mount::User => params.text("agent_id"),
         Mount::Agent | Mount::Hirer => None,
     };
-    let principal = app.auth.connecting(shown, choice, address).await?;
+    let principal = app
+        .auth
+        .connecting(secret, requested_agent_id, address)
+        .await?;
     if let Err(refusal) = join_rules::may_connect(mount, &principal) {
         app.auth.tell(
             address,
@@ -117,8 +121,8 @@ pub(crate) async fn connect(
         return Err(refusal);
     }
 
-    let place = app.place_socket(principal.credential)?;
-    Ok((principal, place))
+    let connection_permit = app.place_socket(principal.credential)?;
+    Ok((principal, connection_permit))
 }
 
 /// Applies the per-address connection rate. Runs after authentication, so that rejected clients do
@@ -162,8 +166,8 @@ pub(crate) fn refused(refusal: &Refusal) -> Response<Body> {
     response
 }
 
-/// A rejection as JSON, with the code where both REST and channel clients expect it. The HTTP
-/// status is 200, because long-poll clients require that and read `status` from the body.
+/// Returns a rejection as JSON, with the error code in the fields of both REST and Phoenix clients.
+/// The HTTP status is 200, because long-poll clients require that and read `status` from the body.
 pub(crate) fn told(status: u16, refusal: &Refusal) -> Response<Body> {
     #[derive(Serialize)]
     struct Problem<'a> {

@@ -1,5 +1,6 @@
-//! Reads a request body within bounds of size, time and memory. Small bodies have a budget per
-//! connection, and large ones a share per tenant.
+//! Reads a request body within limits of size, time and memory. Small bodies count against a budget
+//! of their connection. Large bodies need a memory permit from a pool that is divided fairly among
+//! tenants (a tenant is one user, or one IP address for anonymous clients).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -30,14 +31,15 @@ use crate::app::App;
 const CONNECTION_BYTES: usize = 6 * SMALL_BYTES;
 /// How long the rest of a rejected body is read and discarded.
 const READ_ON: Duration = Duration::from_secs(5);
-/// A sender gets `limits.handshake_timeout_ms` anew for each so many bytes.
+/// The read timeout (`limits.handshake_timeout_ms`) starts again each time that this many bytes
+/// have arrived.
 const BYTES_PER_TIMEOUT: usize = 1024 * 1024;
 
-/// A chat's request may have so many times `limits.http_body_bytes_max`, with the messages that are
-/// dropped or the files that are stored.
+/// A chat request may be this many times larger than `limits.http_body_bytes_max`, because its
+/// oldest messages are dropped or its files are moved to file storage.
 pub const LIMITS_PER_HISTORY: usize = 32;
 
-/// In the extensions of a request whose oldest messages were dropped.
+/// A request extension that marks a chat request whose oldest messages were dropped.
 #[derive(Clone, Copy)]
 pub struct Trimmed;
 
@@ -51,7 +53,7 @@ impl Default for SmallBodies {
     }
 }
 
-/// A body, and the share of memory that a large one holds until it is handled.
+/// A body and, if the body is large, the memory permit to hold until the request has been handled.
 pub type Read = (Bytes, Option<Share<Tenant>>);
 
 /// Whether a body is known to be small.
@@ -61,13 +63,13 @@ pub fn is_small(body: &Incoming) -> bool {
         .is_some_and(|bytes| bytes <= SMALL_BYTES as u64)
 }
 
-/// Reads the body, decompressed and in UTF-8. Fails if it is too large, times out or does not match
-/// its declared encoding, or if its tenant has no room for it.
+/// Reads the body, decompressed and in UTF-8. Fails if the body is too large, times out or does not
+/// match its declared encoding, or if the tenant's memory quota is exhausted.
 pub async fn read(
     app: &App,
     head: &mut Parts,
     body: Incoming,
-    small: &SmallBodies,
+    small_body_budget: &SmallBodies,
     tenant: Tenant,
     kind: BodyLimit,
 ) -> Result<Read, Refusal> {
@@ -76,65 +78,64 @@ pub async fn read(
     } else {
         kind
     };
-    let usual = limit!(app.config.limits, http_body_bytes_max);
-    let of_state = limit!(app.config.limits, turn_state_bytes_max);
-    let limit = if kind == BodyLimit::State && of_state.value > usual.value {
-        of_state
+
+    let default_limit = limit!(app.config.limits, http_body_bytes_max);
+    let state_limit = limit!(app.config.limits, turn_state_bytes_max);
+    let limit = if kind == BodyLimit::State && state_limit.value > default_limit.value {
+        state_limit
     } else {
-        usual
+        default_limit
     };
 
     let mut collected = Collected::new(limit, kind == BodyLimit::WithHistory);
-    let (body, mut share) = collect(app, body, small, tenant, &mut collected).await?;
+    let (body, mut memory_permit) =
+        collect(app, body, small_body_budget, tenant, &mut collected).await?;
     if collected.has_lost_history {
         head.extensions.insert(Trimmed);
     }
 
     if is_packed(&head.headers, &body)
-        && !share
+        && !memory_permit
             .as_mut()
-            .is_some_and(|share| share.resize(limit.value))
+            .is_some_and(|memory_permit| memory_permit.resize(limit.value))
     {
-        // Release the share first: requests that wait while holding shares could deadlock.
-        drop(share);
-        share = Some(app.admission.large_bytes.take(tenant, limit.value).await?);
+        // Release the old permit first, because requests that wait while holding permits could
+        // deadlock.
+        drop(memory_permit);
+        memory_permit = Some(app.admission.large_bytes.take(tenant, limit.value).await?);
     }
 
-    let named = |refusal: Refusal| {
+    let add_limit_details = |refusal: Refusal| {
         if refusal.code == ErrorCode::PayloadTooLarge {
             refusal.at(&limit)
         } else {
             refusal
         }
     };
-    let body = plain(&mut head.headers, body, limit.value).map_err(named)?;
-    share
-        .iter_mut()
-        .for_each(|share| _ = share.resize(body.len()));
-    Ok((body, share))
+
+    let body = plain(&mut head.headers, body, limit.value).map_err(add_limit_details)?;
+    if let Some(permit) = &mut memory_permit {
+        _ = permit.resize(body.len());
+    }
+    Ok((body, memory_permit))
 }
 
-/// Reads the body unmodified, for hosted code, which may verify a signature over it.
+/// Reads the body unmodified, because its handler may verify a signature over the exact bytes.
 pub async fn read_as_sent(
     app: &App,
     body: Incoming,
-    small: &SmallBodies,
+    small_body_budget: &SmallBodies,
     tenant: Tenant,
 ) -> Result<Read, Refusal> {
-    collect(
-        app,
-        body,
-        small,
-        tenant,
-        &mut Collected::new(limit!(app.config.limits, http_body_bytes_max), false),
-    )
-    .await
+    let limit = limit!(app.config.limits, http_body_bytes_max);
+    let mut buffer = Collected::new(limit, false);
+    collect(app, body, small_body_budget, tenant, &mut buffer).await
 }
 
-/// The bytes of a body that are kept.
+/// Accumulates a body as it arrives.
 struct Collected {
     bytes: Vec<u8>,
-    /// Takes the place of `bytes` once a chat's request has outgrown them.
+    /// Replaces `bytes` once a chat request exceeds the limit. It drops the oldest messages.
     trimmer: Option<Trimmer>,
     received: usize,
     has_lost_history: bool,
@@ -158,7 +159,7 @@ impl Collected {
         }
     }
 
-    /// Returns whether the data fits.
+    /// Appends the data. Returns false if the body is now too large.
     fn add(&mut self, data: &[u8]) -> bool {
         self.received += data.len();
         if self.received <= self.limit.value {
@@ -189,25 +190,26 @@ impl Collected {
 async fn collect(
     app: &App,
     mut body: Incoming,
-    small: &SmallBodies,
+    small_body_budget: &SmallBodies,
     tenant: Tenant,
     collected: &mut Collected,
 ) -> Result<Read, Refusal> {
     if body.is_end_stream() {
         return Ok((Bytes::new(), None));
     }
-    let read = within_bounds(app, &mut body, small, tenant, collected).await;
+    let read = within_bounds(app, &mut body, small_body_budget, tenant, collected).await;
     if read.is_err() {
         abandon(body);
     }
     read
 }
 
-/// Discards the rest of a rejected body. Many clients read no answer before they have sent it all.
+/// Reads and discards the rest of a rejected body, because many clients do not read the response
+/// until they have sent the whole request.
 pub fn abandon(mut body: Incoming) {
     if !body.is_end_stream() {
         runtime::spawn(tokio::time::timeout(READ_ON, async move {
-            while let Some(Ok(_thrown_away)) = body.frame().await {}
+            while let Some(Ok(_discarded)) = body.frame().await {}
         }));
     }
 }
@@ -223,68 +225,81 @@ pub fn closing(mut response: Response<Body>) -> Response<Body> {
 async fn within_bounds(
     app: &App,
     body: &mut Incoming,
-    SmallBodies(connection): &SmallBodies,
+    SmallBodies(connection_budget): &SmallBodies,
     tenant: Tenant,
-    read: &mut Collected,
+    buffer: &mut Collected,
 ) -> Result<Read, Refusal> {
     let limits = &app.config.limits;
-    let limit = read.limit;
+    let limit = buffer.limit;
     let too_large = || limit.refusal(ErrorCode::PayloadTooLarge);
 
     // Reject an excessive declared length before reading anything.
-    if body.size_hint().lower() > read.received_max as u64 {
+    if body.size_hint().lower() > buffer.received_max as u64 {
         return Err(too_large());
     }
 
-    let expected = body
-        .size_hint()
-        .upper()
-        .map_or(limit.value, |bytes| limit.value.min(bytes as usize));
-    let among_small = is_small(body)
-        .then(|| connection.try_acquire_many(expected as u32).ok())
+    let expected_bytes = body.size_hint().upper().map_or(limit.value, |total_bytes| {
+        limit.value.min(total_bytes as usize)
+    });
+    let small_body_permit = is_small(body)
+        .then(|| {
+            connection_budget
+                .try_acquire_many(expected_bytes as u32)
+                .ok()
+        })
         .flatten();
-    let _among_large = if among_small.is_none() {
+    let _large_body_permit = if small_body_permit.is_none() {
         Some(app.admission.large_bodies.take(tenant, 1).await?)
     } else {
         None
     };
 
-    let allowed = Duration::from_millis(limits.handshake_timeout_ms);
-    let late = |_| limit!(limits, handshake_timeout_ms).refusal(ErrorCode::RequestTimeout);
+    let read_timeout = Duration::from_millis(limits.handshake_timeout_ms);
+    let timeout_error = |_| limit!(limits, handshake_timeout_ms).refusal(ErrorCode::RequestTimeout);
     let now_ms = || app.core.environment.monotonic_ms();
-    let left = |since_ms: u64| {
-        allowed.saturating_sub(Duration::from_millis(now_ms().saturating_sub(since_ms)))
+    let time_left = |since_ms: u64| {
+        read_timeout.saturating_sub(Duration::from_millis(now_ms().saturating_sub(since_ms)))
     };
-    let mut share = None;
+    let mut memory_permit = None;
     let mut since_ms = now_ms();
 
-    while let Some(frame) = timeout(left(since_ms), body.frame()).await.map_err(late)? {
+    while let Some(frame) = timeout(time_left(since_ms), body.frame())
+        .await
+        .map_err(timeout_error)?
+    {
         let Ok(data) = frame.map_err(|_| ErrorCode::MalformedRequest)?.into_data() else {
             continue;
         };
 
-        let bytes = read.received + data.len();
-        if bytes > read.received_max {
+        let total_bytes = buffer.received + data.len();
+        if total_bytes > buffer.received_max {
             return Err(too_large());
         }
 
-        if bytes > SMALL_BYTES && share.is_none() {
-            share = Some(app.admission.large_bytes.take(tenant, expected).await?);
-            let whole = expected.min(bytes + body.size_hint().lower() as usize);
-            read.bytes
-                .reserve_exact(whole.saturating_sub(read.bytes.len()));
+        if total_bytes > SMALL_BYTES && memory_permit.is_none() {
+            memory_permit = Some(
+                app.admission
+                    .large_bytes
+                    .take(tenant, expected_bytes)
+                    .await?,
+            );
+            let final_size = expected_bytes.min(total_bytes + body.size_hint().lower() as usize);
+            buffer
+                .bytes
+                .reserve_exact(final_size.saturating_sub(buffer.bytes.len()));
             since_ms = now_ms();
-        } else if bytes / BYTES_PER_TIMEOUT > read.received / BYTES_PER_TIMEOUT {
+        } else if total_bytes / BYTES_PER_TIMEOUT > buffer.received / BYTES_PER_TIMEOUT {
             since_ms = now_ms();
         }
 
-        if read.received == 0 && bytes <= limit.value && body.is_end_stream() {
-            return Ok((data, share));
+        // A body that arrives in a single frame is returned without copying.
+        if buffer.received == 0 && total_bytes <= limit.value && body.is_end_stream() {
+            return Ok((data, memory_permit));
         }
-        if !read.add(&data) {
+        if !buffer.add(&data) {
             return Err(too_large());
         }
     }
 
-    Ok((read.take(), share))
+    Ok((buffer.take(), memory_permit))
 }

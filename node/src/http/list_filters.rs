@@ -1,7 +1,8 @@
-//! Filters a page of a list by those fields of its records for which the endpoint has no parameter.
+//! Filters one page of a list by any field of its records, for fields that the endpoint has no
+//! query parameter of its own for.
 //!
-//! The store does not know these filters, so a page may come out short or empty and still have a
-//! cursor.
+//! The filters are applied after the store has returned the page, so a page may be short or empty
+//! and still have a cursor.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
@@ -15,11 +16,13 @@ use serde_json::Value;
 /// The fields of the records that each route lists.
 pub type RecordFields = HashMap<String, BTreeSet<String>>;
 
-/// Fields, and the value that each must have. A field that is named twice may have either.
+/// Pairs of a field name and its required value. A field that is listed twice may have either
+/// value.
 pub struct ListFilters(Vec<(String, String)>);
 
 impl ListFilters {
-    /// The query's parameters that `is_field` accepts. One without a value filters nothing.
+    /// Collects the query parameters that `is_field` accepts. Parameters with an empty value are
+    /// skipped.
     #[must_use]
     pub fn of(uri: &Uri, is_field: impl Fn(&str) -> bool) -> Self {
         let pairs = Query::<Vec<(String, String)>>::try_from_uri(uri)
@@ -57,57 +60,58 @@ impl ListFilters {
                 .unwrap_or_default()
         };
 
-        let wanted_for = |name| {
+        let required_values = |name| {
             self.0
                 .iter()
                 .filter(move |(field, _)| field == name)
-                .map(|(_, wanted)| wanted.trim())
+                .map(|(_, required)| required.trim())
         };
-        self.0
-            .iter()
-            .all(|(name, _)| wanted_for(name).any(|wanted| is_or_holds(&value(name), wanted)))
+        self.0.iter().all(|(name, _)| {
+            required_values(name).any(|required| is_or_holds(&value(name), required))
+        })
     }
 }
 
-/// A list or an object, such as a reference with an id and a name, matches if one of its values
-/// does.
-fn is_or_holds(value: &Value, wanted: &str) -> bool {
-    let is_number = |number: Option<f64>| number.is_some() && number == wanted.parse().ok();
+/// Whether a JSON value matches a filter. An array or object, such as a reference with an id and a
+/// name, matches if any of its values does.
+fn is_or_holds(value: &Value, required: &str) -> bool {
+    let is_number = |number: Option<f64>| number.is_some() && number == required.parse().ok();
     match value {
-        Value::Null => wanted == "null",
-        Value::Bool(truth) => truth.to_string().eq_ignore_ascii_case(wanted),
+        Value::Null => required == "null",
+        Value::Bool(truth) => truth.to_string().eq_ignore_ascii_case(required),
         Value::Number(number) => is_number(number.as_f64()),
-        Value::String(text) => is_same_text(text, wanted),
-        Value::Array(items) => items.iter().any(|item| is_or_holds(item, wanted)),
-        Value::Object(fields) => fields.values().any(|field| is_or_holds(field, wanted)),
+        Value::String(text) => is_same_text(text, required),
+        Value::Array(items) => items.iter().any(|item| is_or_holds(item, required)),
+        Value::Object(fields) => fields.values().any(|field| is_or_holds(field, required)),
     }
 }
 
-/// Ids are the same in either case, and amounts with or without trailing zeros.
-fn is_same_text(text: &str, wanted: &str) -> bool {
-    text == wanted
-        || text.parse::<AgentId>().is_ok() && text.eq_ignore_ascii_case(wanted)
-        || wanted.contains('.')
-            && Amount::parse(text).is_ok_and(|amount| Amount::parse(wanted) == Ok(amount))
+/// Compares two strings. Case is ignored in ids, and trailing zeros are ignored in amounts.
+fn is_same_text(text: &str, required: &str) -> bool {
+    text == required
+        || text.parse::<AgentId>().is_ok() && text.eq_ignore_ascii_case(required)
+        || required.contains('.')
+            && Amount::parse(text).is_ok_and(|amount| Amount::parse(required) == Ok(amount))
 }
 
-/// Reads the fields from the OpenAPI document, so that a new list or field needs no entry anywhere.
+/// Reads the record fields of every list route from the OpenAPI document, so that new lists and
+/// fields become filterable automatically.
 #[must_use]
 pub fn record_fields(document: &Value) -> RecordFields {
-    let listed = |operations: &Value| {
-        let answer = resolved(
+    let listed_fields = |operations: &Value| {
+        let response_schema = resolved(
             document,
             operations.pointer("/get/responses/200/content/application~1json/schema")?,
         );
         Some(properties(
             document,
-            answer.pointer("/properties/data/items")?,
+            response_schema.pointer("/properties/data/items")?,
         ))
     };
 
     let paths = document["paths"].as_object().into_iter().flatten();
     paths
-        .filter_map(|(route, operations)| Some((route.clone(), listed(operations)?)))
+        .filter_map(|(route, operations)| Some((route.clone(), listed_fields(operations)?)))
         .collect()
 }
 

@@ -21,7 +21,7 @@ use muster_actors::runtime::span::Span;
 use muster_http::empty;
 use muster_protocol::agents::account::{Secret, SecretHash};
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
-use muster_protocol::cluster::polls::{Answer, Request as Passing};
+use muster_protocol::cluster::polls::{Answer, Request as ForwardedRequest};
 use muster_protocol::limits::Tenant;
 use muster_protocol::wire::phoenix::longpoll::{
     AUTH_TOKEN_HEADER, BodyForm, Status, TOKEN_HEADER, Token, bare_answer, split_query,
@@ -44,34 +44,37 @@ struct PollRequest {
     mount: Mount,
     params: Params,
     token: Option<Token>,
-    /// The presented credential.
+    /// The credential for a new session. It may come from any accepted parameter, including
+    /// aliases.
     shown: Option<Secret>,
-    /// Like `shown`, but without aliases that may hold application values: clients send credentials
-    /// only on GETs.
+    /// The credential that an existing session must match. Aliases are ignored, because they may
+    /// hold application values. Clients send a credential only with GET requests.
     claimed: Option<Secret>,
 }
 
 impl PollRequest {
     /// The session that the token names, unless the request presents a different credential.
     fn session(&self, app: &App) -> Option<Arc<Session>> {
-        let shown: Option<SecretHash> = self.claimed.as_ref().map(Secret::hash);
-        app.longpolls.find(self.token.as_ref()?, self.mount, shown)
+        let credential_hash: Option<SecretHash> = self.claimed.as_ref().map(Secret::hash);
+        app.longpolls
+            .find(self.token.as_ref()?, self.mount, credential_hash)
     }
 
     /// Forwards the request if another node has the session.
-    async fn pass_on(&self, app: &App, request: Passing) -> Option<Answer> {
-        let shown = self.claimed.as_ref().map(Secret::hash);
+    async fn pass_on(&self, app: &App, request: ForwardedRequest) -> Option<Answer> {
+        let credential_hash = self.claimed.as_ref().map(Secret::hash);
         forwarding::ask(
             &app.longpolls,
             self.token.as_ref()?,
             self.mount,
-            shown,
+            credential_hash,
             request,
         )
         .await
     }
 
-    /// Throttles "session gone" responses.
+    /// Delays a client that keeps presenting the token of an ended session, so that it cannot
+    /// reconnect in a tight loop.
     async fn slow_down(&self, app: &App) {
         let Some(token) = &self.token else { return };
         let mut key = [0; 32];
@@ -79,7 +82,7 @@ impl PollRequest {
         let key = self
             .shown
             .as_ref()
-            .map_or(key, |shown| *shown.hash().as_bytes());
+            .map_or(key, |credential| *credential.hash().as_bytes());
         app.longpolls.slow_down(key, &app.core.environment).await;
     }
 }
@@ -91,9 +94,8 @@ pub async fn handle(
     mount: Mount,
     peer: Peer,
 ) -> Response<Body> {
-    let answered = contained(answer(&app, request, mount, &peer)).await;
-    let mut response =
-        answered.unwrap_or_else(|_panicked| empty(StatusCode::INTERNAL_SERVER_ERROR));
+    let result = contained(answer(&app, request, mount, &peer)).await;
+    let mut response = result.unwrap_or_else(|_panicked| empty(StatusCode::INTERNAL_SERVER_ERROR));
     response
         .headers_mut()
         .insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
@@ -121,12 +123,12 @@ async fn answer(
         return preflight(request.headers(), StatusCode::OK, methods);
     }
 
-    let Some(asked) = read(&request, mount) else {
+    let Some(poll_request) = read(&request, mount) else {
         return empty(StatusCode::BAD_REQUEST);
     };
 
     if method == Method::POST {
-        let response = post(app, request, &asked, address).await;
+        let response = post(app, request, &poll_request, address).await;
         return if response.status().is_success() {
             response
         } else {
@@ -134,12 +136,12 @@ async fn answer(
         };
     }
 
-    get(app, &asked, address).await
+    get(app, &poll_request, address).await
 }
 
 /// Reads the query and the headers; `None` when the query is not UTF-8.
 fn read<B>(request: &Request<B>, mount: Mount) -> Option<PollRequest> {
-    let (in_query, rest) = split_query(request.uri().query().unwrap_or_default());
+    let (query_token, rest) = split_query(request.uri().query().unwrap_or_default());
     let params = Params::parse(&rest).ok()?;
     let text = |name: &str| {
         request
@@ -147,89 +149,94 @@ fn read<B>(request: &Request<B>, mount: Mount) -> Option<PollRequest> {
             .get(name)
             .and_then(|value| value.to_str().ok())
     };
-    let token = text(TOKEN_HEADER).map_or(in_query, Token::presented);
+    let token = text(TOKEN_HEADER).map_or(query_token, Token::presented);
     let auth_token = text(AUTH_TOKEN_HEADER).filter(|text| !text.is_empty());
-    let shown = handshake::shown_secret(mount, &params, auth_token, request.headers());
-    let claimed = handshake::own_shown(mount, &params, auth_token, request.headers());
+    let credential = handshake::shown_secret(mount, &params, auth_token, request.headers());
+    let explicit_credential = handshake::own_shown(mount, &params, auth_token, request.headers());
     Some(PollRequest {
         mount,
         params,
         token,
-        shown,
-        claimed,
+        shown: credential,
+        claimed: explicit_credential,
     })
 }
 
-/// Fetches messages, or begins a session where there is none.
-async fn get(app: &Arc<App>, asked: &PollRequest, address: IpAddr) -> Response<Body> {
-    if let Some(session) = asked.session(app)
+/// Polls the client's session for messages. Opens a new session if no node has that session.
+async fn get(app: &Arc<App>, poll_request: &PollRequest, address: IpAddr) -> Response<Body> {
+    if let Some(session) = poll_request.session(app)
         && let Some(body) = session.poll().await
     {
         return json(Body::from(body));
     }
 
-    if let Some(Answer::Body(body)) = asked.pass_on(app, Passing::Poll).await {
+    if let Some(Answer::Body(body)) = poll_request.pass_on(app, ForwardedRequest::Poll).await {
         return json(Body::from(body));
     }
 
-    asked.slow_down(app).await;
-    match open(app, asked, address).await {
+    poll_request.slow_down(app).await;
+    match open(app, poll_request, address).await {
         Ok(session) => json(Body::from(session.begin())),
         Err(response) => *response,
     }
 }
 
-/// The checks of a WebSocket handshake, in their order.
+/// Opens a session after making the same checks as a WebSocket handshake, in the same order.
 async fn open(
     app: &Arc<App>,
-    asked: &PollRequest,
+    poll_request: &PollRequest,
     address: IpAddr,
 ) -> Result<Arc<Session>, Box<Response<Body>>> {
     let refuse = |response| Err(Box::new(response));
-    let version = handshake::version(app, &asked.params, address)
+    let version = handshake::version(app, &poll_request.params, address)
         .map_err(|refusal| Box::new(refused(&refusal)))?;
 
-    let connecting = handshake::connect(
+    let authenticated = handshake::connect(
         app,
-        asked.mount,
-        &asked.params,
-        asked.shown.as_ref(),
+        poll_request.mount,
+        &poll_request.params,
+        poll_request.shown.as_ref(),
         address,
     )
     .await;
-    let (principal, kept) =
-        connecting.map_err(|refusal| Box::new(handshake::not_let_in(refused(&refusal))))?;
+    let (principal, connection_permit) =
+        authenticated.map_err(|refusal| Box::new(handshake::not_let_in(refused(&refusal))))?;
     handshake::admit(app, address).map_err(|refusal| Box::new(refused(&refusal)))?;
-    let (Some(shown), Some(place)) = (&asked.shown, app.longpolls.place(principal.tenant)) else {
+
+    let (Some(credential), Some(session_permit)) =
+        (&poll_request.shown, app.longpolls.place(principal.tenant))
+    else {
         return refuse(empty(StatusCode::SERVICE_UNAVAILABLE));
     };
     if app.core.is_draining() {
         return refuse(empty(StatusCode::SERVICE_UNAVAILABLE));
     }
+
     let core = app.core.clone();
-    let mount = asked.mount;
+    let mount = poll_request.mount;
     let opening = Opening {
         parts: Box::new(move |sink| SocketParts {
             core,
             mount,
             principal,
-            place: kept,
+            place: connection_permit,
             version,
             sink,
         }),
-        opened_by: shown.hash(),
-        place,
+        opened_by: credential.hash(),
+        place: session_permit,
     };
     Ok(app.longpolls.open(opening))
 }
 
-/// Transient errors have no body, because a client that gets one acts on its `status`.
+/// Builds the response to a rejected request. A transient error gets no body, because clients act
+/// on the `status` in a body and retry only if there is none.
 fn refused(refusal: &Refusal) -> Response<Body> {
     match refusal.code {
         ErrorCode::RateLimited | ErrorCode::StoreUnavailable | ErrorCode::Overloaded => {
             let mut response = handshake::refused(refusal);
             response.headers_mut().remove(CONTENT_TYPE);
-            response.map(|_said| Body::empty())
+            response.map(|_body| Body::empty())
         }
         _ => handshake::told(Status::Forbidden as u16, refusal),
     }
@@ -238,18 +245,24 @@ fn refused(refusal: &Refusal) -> Response<Body> {
 async fn post(
     app: &Arc<App>,
     request: Request<Incoming>,
-    asked: &PollRequest,
+    poll_request: &PollRequest,
     from: IpAddr,
 ) -> Response<Body> {
-    let Some(session) = asked.session(app) else {
-        return post_elsewhere(app, request, asked, Tenant::Anonymous(limit_key(from))).await;
+    let Some(session) = poll_request.session(app) else {
+        return post_elsewhere(
+            app,
+            request,
+            poll_request,
+            Tenant::Anonymous(limit_key(from)),
+        )
+        .await;
     };
 
-    // Spawned, so that a disconnect does not cancel it halfway.
-    let taken = app
-        .handlers
-        .spawn(Span::current().instrument(take(app.clone(), session, request)));
-    match taken.await {
+    // The work runs in its own task, so that a disconnect cannot cancel it halfway.
+    let delivery =
+        app.handlers
+            .spawn(Span::current().instrument(take(app.clone(), session, request)));
+    match delivery.await {
         Ok(Ok(status)) => outcome(status),
         Ok(Err(status)) => empty(status),
         Err(_panicked) => empty(StatusCode::INTERNAL_SERVER_ERROR),
@@ -260,10 +273,10 @@ async fn post(
 async fn post_elsewhere(
     app: &App,
     request: Request<Incoming>,
-    asked: &PollRequest,
+    poll_request: &PollRequest,
     tenant: Tenant,
 ) -> Response<Body> {
-    if asked
+    if poll_request
         .token
         .as_ref()
         .is_some_and(|token| token.node().is_some())
@@ -279,22 +292,25 @@ async fn post_elsewhere(
         )
         .await
         {
-            Ok((body, _place)) => {
-                let passing = Passing::Post {
+            Ok((body, _memory_permit)) => {
+                let forwarded_request = ForwardedRequest::Post {
                     lines,
                     body: body.into(),
                 };
-                if let Some(Answer::Outcome(status)) = asked.pass_on(app, passing).await {
+                if let Some(Answer::Outcome(status)) =
+                    poll_request.pass_on(app, forwarded_request).await
+                {
                     return json(Body::from(format!("{{\"status\":{status}}}")));
                 }
             }
-            // Too large to forward: the client starts a new session and resends it there.
+            // The body is too large to forward. On `Gone`, the client opens a new session and sends
+            // the body again.
             Err(StatusCode::PAYLOAD_TOO_LARGE) => {}
             Err(status) => return empty(status),
         }
     }
 
-    asked.slow_down(app).await;
+    poll_request.slow_down(app).await;
     outcome(Status::Gone)
 }
 
@@ -315,18 +331,20 @@ async fn take(
         return Err(StatusCode::BAD_REQUEST);
     }
 
-    // One POST per session at a time, as clients send them; any others wait unread.
+    // A session handles one POST at a time, which is how clients send them. Further POSTs wait here
+    // before their bodies are read.
     let Some(_lock) = session.lock_posts().await else {
         return Ok(Status::NotTaken);
     };
 
     // The memory reservation is held until the socket has accepted the messages, which may be slow.
-    let (body, _place) = read_plain(&app, &mut head.headers, body, bytes_max, session.tenant())
-        .await
-        .map_err(|status| match status {
-            StatusCode::PAYLOAD_TOO_LARGE => StatusCode::BAD_REQUEST,
-            other => other,
-        })?;
+    let (body, _memory_permit) =
+        read_plain(&app, &mut head.headers, body, bytes_max, session.tenant())
+            .await
+            .map_err(|status| match status {
+                StatusCode::PAYLOAD_TOO_LARGE => StatusCode::BAD_REQUEST,
+                other => other,
+            })?;
     Ok(session.post(form, &body).await)
 }
 
@@ -349,23 +367,23 @@ async fn read_plain(
         read_body(&app.longpolls, Limited::new(body, bytes_max), tenant),
     )
     .await;
-    let (body, mut place) = read.map_err(|_elapsed| StatusCode::REQUEST_TIMEOUT)??;
+    let (body, mut memory_permit) = read.map_err(|_elapsed| StatusCode::REQUEST_TIMEOUT)??;
 
     // The decompressed size is not known yet, so reserve the maximum.
-    let unpacked_max = if is_packed(headers, &body) {
+    let decompressed_bytes_max = if is_packed(headers, &body) {
         bytes_max
     } else {
         body.len()
     };
     app.longpolls
-        .grow(&mut place, tenant, unpacked_max)
+        .grow(&mut memory_permit, tenant, decompressed_bytes_max)
         .map_err(|_full| StatusCode::SERVICE_UNAVAILABLE)?;
 
     let body = plain(headers, body.into(), bytes_max).map_err(|refusal| match refusal.code {
         ErrorCode::PayloadTooLarge => StatusCode::PAYLOAD_TOO_LARGE,
         _ => StatusCode::BAD_REQUEST,
     })?;
-    Ok((body, place))
+    Ok((body, memory_permit))
 }
 
 /// Reads a body, reserving memory as bytes arrive rather than for the declared length.
@@ -374,8 +392,8 @@ async fn read_body(
     mut body: Limited<Incoming>,
     tenant: Tenant,
 ) -> Result<(Vec<u8>, Option<Share<Tenant>>), StatusCode> {
-    let mut read = Vec::new();
-    let mut place = None;
+    let mut bytes = Vec::new();
+    let mut memory_permit = None;
     while let Some(frame) = body.frame().await {
         let frame = frame.map_err(|error| {
             let is_too_long = error.is::<LengthLimitError>();
@@ -389,13 +407,13 @@ async fn read_body(
             continue;
         };
 
-        read.extend_from_slice(&data);
+        bytes.extend_from_slice(&data);
         longpolls
-            .grow(&mut place, tenant, read.len())
+            .grow(&mut memory_permit, tenant, bytes.len())
             .map_err(|_full| StatusCode::SERVICE_UNAVAILABLE)?;
     }
 
-    Ok((read, place))
+    Ok((bytes, memory_permit))
 }
 
 /// A response with only a `status`.

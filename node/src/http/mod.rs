@@ -1,13 +1,15 @@
 //! HTTP building blocks and socket transports shared by all endpoints.
 //!
 //! # Layout
-//! * Connections: [`places`] bounds their number, and [`peer`] is what handlers know of one
-//! * Routes: [`routes`] is their table, [`endpoint`] an entry, and [`needs`] what each declares
-//! * Requests: [`incoming`] reads bodies and [`body`] decodes them; [`credentials`], [`cors`],
-//!   [`unread`]
-//! * Responses: [`answer`] is the REST envelope, [`event_stream`] is SSE
-//! * Sockets: `handshake` authenticates, [`upgrade`] opens a [`websocket`], [`longpoll`] is the
-//!   fallback
+//! * Connections: `connection_slots` limits their number, and `connection_info` describes a
+//!   connection to handlers.
+//! * Routes: `routes` is the route table, `endpoint` pairs a handler with its OpenAPI operation,
+//!   and `route_options` says how the router treats a route's requests.
+//! * Requests: `incoming` reads bodies, `body` decodes them, `credentials` finds the caller's
+//!   secret, and `ignored_fields` tracks the input that a handler did not use.
+//! * Responses: `api_response` is the REST envelope, and `event_stream` sends server-sent events.
+//! * Sockets: `handshake` authenticates the client, `upgrade` opens a `websocket`, and `longpoll`
+//!   is the fallback for clients that cannot use WebSocket.
 
 pub mod answer;
 pub mod body;

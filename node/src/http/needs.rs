@@ -1,5 +1,5 @@
-//! What a route needs of the front end. It is declared with the route, and extractors find it in
-//! the request.
+//! The options that a route declares to control how the router (`server/router.rs`) treats its
+//! requests. The router also stores them in each request's extensions, where extractors read them.
 
 use std::sync::Arc;
 
@@ -21,79 +21,89 @@ pub struct Needs {
     pub body: BodyLimit,
     pub idempotency: Idempotency,
     pub duration: Duration,
-    /// Whether the front end answers CORS preflights. If not, the handler gets them.
+    /// Whether the router answers CORS preflights. If false, they are passed to the handler.
     pub cors: bool,
     pub form: Form,
-    /// Writes refusals in another protocol's form, in place of the envelope.
+    /// Renders errors in another protocol's format instead of the REST envelope.
     pub refused: Option<fn(&Refusal) -> Response<Body>>,
     pub output: Option<Output>,
-    /// Whether the route is served even when the node has no room for connections.
+    /// Whether this is a health probe, which is served even when the node is at its connection
+    /// limit.
     pub is_probe: bool,
-    /// Answers a POST without a query, spared the extractors and a task of its own. It must bear
-    /// being cancelled.
+    /// A faster handler for POSTs without a query string. It skips axum's extractors and does not
+    /// run in its own tokio task, so it must be safe to cancel.
     pub shortcut: Option<Shortcut>,
 }
 
 type Shortcut =
     for<'a> fn(&'a Arc<App>, &'a Request<Bytes>, &'a Origin, TaskId) -> BoxFuture<'a, Answer>;
 
-/// The credential that names the request's tenant. The handler's extractor requires it.
+/// The credentials that a route accepts. The router uses this to find the tenant whose quotas the
+/// request counts against. The handler's extractor enforces it.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Credential {
-    /// A user's or an agent's. In place of one, the operator's token only reads.
+    /// A user token or an agent key. The operator's token is accepted for reading only.
     Account,
-    /// The operator's token writes too.
+    /// Like `Account`, but the operator's token may also write.
     AccountOrOperator,
-    /// The operator's token reads and deletes.
+    /// Like `Account`, but the operator's token may also delete.
     AccountOrDeletingOperator,
-    /// An end user's token will do too. The handler takes a `Party`.
+    /// Like `Account`, but an end user's token is accepted too. The handler must use the extractor
+    /// that accepts end users.
     AccountOrEndUser,
     AppKey,
 }
 
+/// How the body of a request is read and limited.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum BodyLimit {
     /// The body is read before the handler runs, up to `limits.http_body_bytes_max`.
     Whole,
-    /// Like `Whole`, but the oldest of a chat's `messages` are dropped until the rest fits.
+    /// Like `Buffered`, but the oldest of a chat's `messages` are dropped until the rest fits.
     WithHistory,
-    /// Like `Whole`, but up to `limits.turn_state_bytes_max` if that is more.
+    /// Like `Buffered`, but up to `limits.turn_state_bytes_max` if that is larger.
     State,
-    /// Like `Whole`, but neither decompressed nor transcoded, since a signature covers its bytes.
+    /// Like `Buffered`, but neither decompressed nor transcoded, because a signature covers the
+    /// exact bytes.
     AsSent,
-    /// The handler reads the body as it arrives, and bounds each line.
+    /// The handler reads the body as it arrives, and limits the length of each line.
     PerLine,
-    /// The handler reads and bounds a `RawBody`.
+    /// The handler receives a `RawBody` and enforces its own limit.
     Raw,
-    /// Like `Whole`, but a body that is declared to be larger is left to the handler, which takes
-    /// its files out.
+    /// Like `Buffered`, but if the declared length exceeds the limit, the handler reads the body
+    /// itself and extracts the embedded files.
     WithFiles,
 }
 
-/// What becomes of the `Idempotency-Key` of a POST or PUT.
+/// How the `Idempotency-Key` of a POST or PUT is handled.
 #[derive(Clone, Copy)]
 pub enum Idempotency {
-    /// The front end leaves it alone.
+    /// The router ignores the key.
     None,
-    /// The handler deduplicates, and finds the key in the standard header wherever the client put
-    /// it.
+    /// The handler deduplicates requests. The router only copies the key into the standard header
+    /// from wherever the client put it.
     ByHandler,
-    /// The answer is stored for repeats, unless it is large.
+    /// The response is stored and replayed for repeated requests, unless it is large.
     Stored,
-    /// For answers that cannot be fetched in another way.
+    /// Like `Stored`, but without the size limit. This is for responses that the client cannot
+    /// fetch in any other way.
     StoredAtAnySize,
-    /// By the handler, for bodies that pass the test.
+    /// Like `ByHandler` if the function returns true for the request body, and like `Stored`
+    /// otherwise.
     StoredUnless(fn(&[u8]) -> bool),
-    /// Like `StoredUnless`, but the repeat of a large request runs again, and the handler finds
-    /// what the key has made.
+    /// Like `StoredUnless`, but a repeated large request runs the handler again, which then looks
+    /// up what the first request created.
     StoredOrRunAgain(fn(&[u8]) -> bool),
 }
 
+/// How long a request is expected to take. This decides whether it needs a store permit, which
+/// limits how many requests of one tenant use the database at once.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Duration {
     /// The request holds one of its tenant's store permits.
     Short,
-    /// The request needs no permit, or may wait for others and must not hold one meanwhile.
+    /// The request needs no permit, or may wait for other requests and must not hold a permit
+    /// meanwhile.
     ShortWithoutPermit,
     /// The request waits on purpose, so it takes no permit and is left out of the latency metric.
     Long,
@@ -101,24 +111,23 @@ pub enum Duration {
     LongWith(&'static str),
 }
 
-/// The form of the errors that no handler has written.
+/// The format of errors that arise outside the handler, such as a 404 or a body that is too large.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Form {
     Envelope,
     /// Like the envelope, except that a reader of server-sent events gets a transient error as an
     /// event.
     EventStream,
-    /// The form of errors at `/v1`.
+    /// The error format of the realtime API at `/v1`.
     Realtime,
     /// The handler's responses stay as they are.
     Own,
 }
 
-/// The task whose output a request carries. A refusal is noted on that task, for the client to read
-/// should the worker give up.
+/// The task whose output a request carries. If the request is rejected, the error is recorded on
+/// that task, so that the task's client can see the cause if the worker gives up.
 #[derive(Clone, Copy)]
 pub enum Output {
-    /// The task in the path.
     OfTask,
     OfAnyClaim,
 }
@@ -151,7 +160,8 @@ impl Needs {
         extensions.get().copied().unwrap_or(Self::PLAIN)
     }
 
-    /// Never [`Duration::LongWith`].
+    /// Returns the duration of a request to this URI. It resolves [`Duration::LongWith`] to `Long`
+    /// or `Short`.
     #[must_use]
     pub fn duration_of(&self, uri: &Uri) -> Duration {
         let Duration::LongWith(name) = self.duration else {

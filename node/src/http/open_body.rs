@@ -1,5 +1,5 @@
-//! A request body that its handler reads as it arrives, because it may stay open for as long as a
-//! model writes.
+//! A text request body that the handler reads as it arrives. Workers use such a body to upload a
+//! model's output, so it may stay open for as long as the model writes.
 
 use std::sync::Arc;
 
@@ -19,13 +19,13 @@ pub struct OpenBody {
 
 enum Source {
     Arriving(Incoming),
-    /// A body that had to be read whole, to be decompressed.
+    /// A body that was read completely in advance, because it had to be decompressed.
     Whole(Bytes),
 }
 
-/// How the bytes become UTF-8.
+/// How the bytes are converted to UTF-8.
 enum Text {
-    /// The first two bytes tell, and so far there are these.
+    /// Detecting the encoding takes two bytes. This holds the bytes received so far.
     Unknown(Vec<u8>),
     AsTheyAre,
     Utf16(Box<Decoder>),
@@ -59,7 +59,7 @@ impl OpenBody {
         }
     }
 
-    /// Whether the sender has said how much is coming.
+    /// Whether the length of the body is known in advance.
     #[must_use]
     pub fn has_length(&self) -> bool {
         match &self.source {
@@ -68,10 +68,10 @@ impl OpenBody {
         }
     }
 
-    /// The next bytes, with UTF-16 transcoded; `None` at the end. Loses nothing when cancelled.
+    /// Returns the next bytes, with UTF-16 transcoded, or `None` at the end. It is cancel safe.
     ///
     /// # Errors
-    /// The body was cut off.
+    /// Fails if the body was cut off.
     pub async fn next(&mut self) -> Result<Option<Bytes>, Refusal> {
         let bytes = match &mut self.source {
             Source::Whole(text) => Some(std::mem::take(text)).filter(|text| !text.is_empty()),
@@ -117,7 +117,8 @@ impl OpenBody {
                 .max_utf8_buffer_length(bytes.len())
                 .unwrap_or_default(),
         );
-        let _all_fits = decoder.decode_to_string(&bytes, &mut text, false);
+        // The capacity reserved above is enough for all of the input.
+        let _ = decoder.decode_to_string(&bytes, &mut text, false);
         text.into()
     }
 }

@@ -11,7 +11,8 @@ use super::incoming::SmallBodies;
 use super::places::Slot;
 use crate::app::App;
 
-/// A connection slot. An upgraded connection keeps it.
+/// A connection's slot in the node's connection limit. A connection keeps its slot when it is
+/// upgraded to a WebSocket.
 pub type Place = Arc<Slot>;
 
 #[derive(Clone)]
@@ -19,7 +20,7 @@ pub struct Peer {
     /// The remote address, which may be a proxy's.
     pub address: IpAddr,
     pub place: Place,
-    /// Counts the connection as long as it is open.
+    /// Counts the connection in the metrics for as long as it is open.
     pub open: Arc<OpenConnection>,
     /// Aborts the connection, or in HTTP/2 only the request.
     pub cut: Arc<ConnectionAbort>,
@@ -29,16 +30,17 @@ pub struct Peer {
 /// Counts a connection in the metrics until it is dropped.
 pub struct OpenConnection {
     pub app: Arc<App>,
-    /// The address whose connection rate was charged; `None` after a refund.
+    /// The address whose connection rate limit this connection was charged to. It is `None` after a
+    /// refund.
     counted: Mutex<Option<IpAddr>>,
 }
 
 impl OpenConnection {
-    pub fn new(app: Arc<App>, counted: Option<IpAddr>) -> Self {
+    pub fn new(app: Arc<App>, charged_address: Option<IpAddr>) -> Self {
         app.metrics.connections.inc();
         Self {
             app,
-            counted: Mutex::new(counted),
+            counted: Mutex::new(charged_address),
         }
     }
 

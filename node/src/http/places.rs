@@ -1,5 +1,6 @@
-//! How many connections a node accepts. They stop short of the limit of open files, because the
-//! store, cluster links and webhooks must always get a descriptor.
+//! Limits how many connections a node accepts. The limit stays below the process's limit of open
+//! files, because the store, cluster links and webhooks must always be able to get a file
+//! descriptor.
 
 use std::net::IpAddr;
 
@@ -8,17 +9,17 @@ use rustix::process::{Resource, getrlimit};
 
 /// Descriptors for the store, listeners, cluster links, webhooks and probes.
 pub const SPARE_DESCRIPTORS: u64 = 256;
-/// The part of [`SPARE_DESCRIPTORS`] for connections that may be probes.
+/// How many of the [`SPARE_DESCRIPTORS`] are reserved for connections that may be health probes.
 const PROBES_MAX: usize = 16;
 
-/// The connections that a limit of open files leaves room for.
+/// Returns how many connections fit within a limit of open files.
 #[must_use]
 pub fn connections_within(open_files_max: u64) -> usize {
     usize::try_from(open_files_max - SPARE_DESCRIPTORS.min(open_files_max / 2))
         .unwrap_or(usize::MAX)
 }
 
-/// The setting, or less if this process may not open so many files.
+/// Returns `connections_max`, or less if this process may not open that many files.
 #[must_use]
 pub fn connections_allowed(connections_max: usize) -> usize {
     connections_max.min(connections_within(
@@ -29,46 +30,50 @@ pub fn connections_allowed(connections_max: usize) -> usize {
 pub struct Places {
     all: Shares<IpAddr>,
     by_address: Shares<IpAddr>,
-    /// Set if the limit of open files is what bounds the connections.
+    /// Extra slots for health probes. They exist only if the limit of open files is lower than the
+    /// configured connection limit.
     for_probes: Option<Shares<IpAddr>>,
 }
 
-/// The one holder of the pools that are not divided.
+/// The key for the pools that are not divided by address.
 const EVERYBODY: IpAddr = IpAddr::V4(std::net::Ipv4Addr::UNSPECIFIED);
 
-/// A connection's slot.
+/// The permits of one open connection.
 pub struct Slot {
     _among_all: Share<IpAddr>,
     _of_address: Option<Box<Share<IpAddr>>>,
-    /// Whether the node is full, and has accepted this connection only in case it is a probe.
+    /// Whether the node is full, and has accepted this connection only because it may be a health
+    /// probe.
     pub is_spare: bool,
 }
 
 impl Places {
     #[must_use]
     pub fn new(connections_max: usize) -> Self {
-        let most = connections_allowed(connections_max);
+        let max = connections_allowed(connections_max);
         Self {
-            all: Shares::fixed(most, most),
-            by_address: Shares::fixed(most - most / 4, usize::MAX),
-            for_probes: (most < connections_max).then(|| Shares::fixed(PROBES_MAX, PROBES_MAX)),
+            all: Shares::fixed(max, max),
+            by_address: Shares::fixed(max - max / 4, usize::MAX),
+            for_probes: (max < connections_max).then(|| Shares::fixed(PROBES_MAX, PROBES_MAX)),
         }
     }
 
-    /// `limited` is the address, if limits per address apply to it.
+    /// Takes a slot if one is free. `limited_address` is the client's address, or `None` if
+    /// per-address limits do not apply to the client.
     #[must_use]
-    pub fn take(&self, limited: Option<IpAddr>) -> Option<Slot> {
-        let of_address = match limited {
+    pub fn take(&self, limited_address: Option<IpAddr>) -> Option<Slot> {
+        let address_permit = match limited_address {
             Some(address) => Some(Box::new(self.by_address.try_take(address, 1)?)),
             None => None,
         };
-        let regular = self.all.try_take(EVERYBODY, 1);
-        let is_spare = regular.is_none();
-        let among_all = regular.or_else(|| self.for_probes.as_ref()?.try_take(EVERYBODY, 1))?;
+        let regular_permit = self.all.try_take(EVERYBODY, 1);
+        let is_probe_only = regular_permit.is_none();
+        let node_permit =
+            regular_permit.or_else(|| self.for_probes.as_ref()?.try_take(EVERYBODY, 1))?;
         Some(Slot {
-            _among_all: among_all,
-            _of_address: of_address,
-            is_spare,
+            _among_all: node_permit,
+            _of_address: address_permit,
+            is_spare: is_probe_only,
         })
     }
 }

@@ -1,4 +1,4 @@
-//! The address with which the URLs that the server hands out begin.
+//! The base URL for links that the server returns to clients.
 
 use std::sync::Arc;
 
@@ -10,7 +10,7 @@ use super::forwarded;
 use super::peer::Origin;
 use crate::app::App;
 
-/// `http.public_url`, or else the address that the caller has used. It has no slash at its end.
+/// The setting `http.public_url`, or else the URL that the caller used. It has no trailing slash.
 #[derive(Clone)]
 pub struct PublicAddress(pub String);
 

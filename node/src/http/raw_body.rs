@@ -1,5 +1,5 @@
-//! A request body that its handler reads byte for byte as it arrives, because it may be far larger
-//! than memory allows.
+//! A binary request body that the handler reads unmodified as it arrives, because it may be too
+//! large to hold in memory.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,7 +14,8 @@ use parking_lot::Mutex;
 
 use super::incoming;
 
-/// What a sender still has to deliver, and in what time. It holds memory meanwhile.
+/// The bytes that the client must still send in the current time window. An upload holds memory, so
+/// a client that is too slow is disconnected.
 #[derive(Clone, Copy)]
 struct Pace {
     bytes_left: usize,
@@ -22,7 +23,7 @@ struct Pace {
 }
 
 impl Pace {
-    /// Slow enough for a phone that loses its network for a while.
+    /// The rate is low enough for a phone that loses its network for a while.
     const FRESH: Self = Self {
         bytes_left: 128 * 1024,
         time_left: Duration::from_secs(60),
@@ -48,11 +49,11 @@ impl Drop for Unread {
     }
 }
 
-/// It travels in the request's extensions, which must be cloneable. Only the first reader gets the
-/// bytes.
+/// A handle to the unread body. It can be cloned because request extensions require that, but only
+/// the first reader gets the bytes.
 #[derive(Clone)]
 pub struct RawBody {
-    /// What the sender has declared.
+    /// The length that the client declared.
     pub size: Option<u64>,
     unread: Arc<Mutex<Unread>>,
     environment: Environment,
@@ -70,14 +71,19 @@ impl RawBody {
 
     #[must_use]
     pub fn into_stream(self) -> BoxStream<'static, Result<Bytes, Refusal>> {
-        let next = |(mut unread, mut pace, environment): (Unread, Pace, Environment)| async move {
-            let Some(body) = &mut unread.0 else {
+        let next = |(mut remaining_body, mut minimum_rate, environment): (
+            Unread,
+            Pace,
+            Environment,
+        )| async move {
+            let Some(body) = &mut remaining_body.0 else {
                 return Ok(None);
             };
 
-            // The time that the handler takes between two frames is not the sender's.
+            // Only the time spent waiting for the client counts, not the time that the handler
+            // takes between frames.
             let began_us = environment.monotonic_us();
-            let frame = tokio::time::timeout(pace.time_left, body.frame())
+            let frame = tokio::time::timeout(minimum_rate.time_left, body.frame())
                 .await
                 .map_err(|_| ErrorCode::RequestTimeout)?;
             let frame = frame.transpose().map_err(|_| {
@@ -86,11 +92,13 @@ impl RawBody {
 
             // Trailers carry no content.
             let bytes = frame.map(|frame| frame.into_data().unwrap_or_default());
-            pace.note(
+            minimum_rate.note(
                 bytes.as_ref().map_or(0, Bytes::len),
                 Duration::from_micros(environment.monotonic_us() - began_us),
             );
-            Ok::<_, Refusal>(bytes.map(|bytes| (bytes, (unread, pace, environment))))
+            Ok::<_, Refusal>(
+                bytes.map(|bytes| (bytes, (remaining_body, minimum_rate, environment))),
+            )
         };
         let body = self.unread.lock().0.take();
         stream::try_unfold((Unread(body), Pace::FRESH, self.environment), next).boxed()

@@ -1,4 +1,5 @@
-//! Secrets in answers. Serializing one marks the answer, which is then never stored or cached.
+//! Secrets in REST responses. Serializing a secret marks the response, and a marked response is
+//! never stored or cached.
 
 use std::cell::Cell;
 
@@ -7,11 +8,11 @@ use muster_protocol::base::json::Json;
 use serde::{Serialize, Serializer};
 
 thread_local! {
-    /// Serde passes no state to a value, so this is how a secret at any depth reports itself.
+    /// Serde cannot pass state to nested values, so a secret sets this flag when it is serialized.
     static IS_REVEALED: Cell<bool> = const { Cell::new(false) };
 }
 
-/// A secret that an answer shows to its owner.
+/// A secret that a response discloses to its owner.
 #[derive(Clone)]
 pub struct Revealed(String);
 
@@ -44,7 +45,7 @@ impl Serialize for Revealed {
     }
 }
 
-/// Serializes an answer's data, and says whether it holds a secret.
+/// Serializes the data of a response, and reports whether it contains a secret.
 pub fn serialize(data: &impl Serialize) -> (Json, Option<HoldsSecret>) {
     IS_REVEALED.set(false);
     let json = Json::of(data);

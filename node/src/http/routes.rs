@@ -1,4 +1,5 @@
-//! The table of routes. Each door adds its paths with their handlers and their [`Needs`].
+//! The route table. Each API adds its paths together with their handlers and their [`Needs`].
+//! Routes are grouped into named areas, which become the tags of the OpenAPI document.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -21,7 +22,7 @@ type RawHandler =
     dyn Fn(Arc<App>, Request<Incoming>, Peer) -> BoxFuture<'static, Response<Body>> + Send + Sync;
 
 pub struct Route {
-    /// For metrics and logs.
+    /// The route's name in metrics and logs.
     pub name: Cow<'static, str>,
     pub needs: Needs,
     /// Without a raw handler, the request goes to axum's router.
@@ -31,9 +32,9 @@ pub struct Route {
 #[must_use]
 pub struct Routes {
     pub router: Router<Arc<App>>,
-    /// All methods of a path have the same needs.
+    /// All methods of a path share the same options.
     pub by_path: BTreeMap<String, Route>,
-    /// The endpoints, with their areas.
+    /// The endpoints for the OpenAPI document, each with the name of its area.
     documented: Vec<(&'static str, Endpoint)>,
     area: &'static str,
     needs: Needs,
@@ -52,22 +53,22 @@ impl Default for Routes {
 }
 
 impl Routes {
-    /// Sets the name and the needs of the routes that follow.
-    pub fn area(self, area: &'static str, needs: Needs) -> Self {
+    /// Sets the area and the options of the routes that are added next.
+    pub fn area(self, area: &'static str, options: Needs) -> Self {
         Self {
             area,
-            needs,
+            needs: options,
             ..self
         }
     }
 
     /// Adds handlers that the OpenAPI document lists under their area.
     pub fn endpoint(self, endpoints: Vec<Endpoint>) -> Self {
-        let needs = self.needs;
-        self.endpoint_with(endpoints, needs)
+        let options = self.needs;
+        self.endpoint_with(endpoints, options)
     }
 
-    pub fn endpoint_with(mut self, endpoints: Vec<Endpoint>, needs: Needs) -> Self {
+    pub fn endpoint_with(mut self, endpoints: Vec<Endpoint>, options: Needs) -> Self {
         for endpoint in endpoints {
             let path = &endpoint.path;
             for method in endpoint.method_filters() {
@@ -80,7 +81,7 @@ impl Routes {
                 path.clone(),
                 Route {
                     name: path.clone().into(),
-                    needs,
+                    needs: options,
                     raw: None,
                 },
             );
@@ -90,7 +91,7 @@ impl Routes {
         self
     }
 
-    /// The paths and schemas of the endpoints.
+    /// Builds the paths and schemas of the OpenAPI document.
     #[must_use]
     pub fn document(&self) -> OpenApi {
         let mut document = OpenApi::default();
@@ -122,8 +123,8 @@ impl Routes {
         .insert(path, None)
     }
 
-    /// Like [`Self::route`], for a handler that takes the request unread, for example to upgrade it. Such a handler
-    /// does its own admission.
+    /// Like [`Self::route`], but the handler receives the request with its body unread, for example
+    /// to upgrade it. Such a handler must apply its own limits.
     pub fn raw<F: Future<Output = Response<Body>> + Send + 'static>(
         self,
         path: &str,
@@ -137,7 +138,8 @@ impl Routes {
         )
     }
 
-    /// Gives the unknown paths below a prefix the needs of this area, so that their 404 has its form.
+    /// Applies the current options to unknown paths below a prefix, so that their 404 uses the
+    /// error format of this area.
     pub fn unknown_below(self, prefix: &str) -> Self {
         Self {
             area: "none",

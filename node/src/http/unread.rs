@@ -32,49 +32,53 @@ type SentName = fn(&[u8], &str) -> Option<String>;
 
 impl IgnoredFields {
     /// Marks the query as parsed, and records its unused parameters and aliases.
-    pub fn of_query(&self, names: Vec<String>, sent_as: Vec<(String, String)>) {
-        let mut noted = self.0.lock();
-        noted.query_is_read = true;
-        noted.sent_as = sent_as;
-        noted.names.extend(names);
+    pub fn of_query(&self, names: Vec<String>, aliases: Vec<(String, String)>) {
+        let mut state = self.0.lock();
+        state.query_is_read = true;
+        state.sent_as = aliases;
+        state.names.extend(names);
     }
 
     /// Marks the body as parsed into `T`, and records its unused fields.
     pub fn of_body<T: DeserializeOwned>(&self, names: Vec<String>) {
-        let mut noted = self.0.lock();
-        noted.body = Some(sent_name::<T>);
-        // The idempotency layer has used the key field.
+        let mut state = self.0.lock();
+        state.body = Some(sent_name::<T>);
+        // The idempotency key is not ignored, because the idempotency layer has used it.
         for name in names.into_iter().filter(|name| !is_key_field(name)) {
-            // A body of many lines is noted line by line.
-            if noted.names.len() < LISTED_MAX && !noted.names.contains(&name) {
-                noted.names.push(name);
+            // This function is called once per line for a body of JSON lines, so names may repeat.
+            if state.names.len() < LISTED_MAX && !state.names.contains(&name) {
+                state.names.push(name);
             }
         }
     }
 
     /// The alias under which the client sent `field`, if any.
     #[must_use]
-    pub fn sent_as(&self, sent: &RawRequest, field: &str) -> Option<String> {
-        let noted = self.0.lock();
-        if let Some((_, name)) = noted.sent_as.iter().find(|(here, _)| here == field) {
+    pub fn sent_as(&self, request: &RawRequest, field: &str) -> Option<String> {
+        let state = self.0.lock();
+        if let Some((_, name)) = state
+            .sent_as
+            .iter()
+            .find(|(canonical_name, _)| canonical_name == field)
+        {
             return Some(name.clone());
         }
-        let read_as = noted.body?;
-        drop(noted);
-        read_as(&sent.body, field)
+        let find_alias = state.body?;
+        drop(state);
+        find_alias(&request.body, field)
     }
 
-    /// The ignored names. For a rejected request only those recorded by extractors, because the
-    /// rest was never examined.
+    /// Returns the ignored names. For a rejected request, it returns only the names that extractors
+    /// recorded, because the rest of the request was never examined.
     #[must_use]
-    pub fn names(&self, sent: &RawRequest, is_done: bool) -> Vec<String> {
-        let noted = self.0.lock();
-        let mut names = noted.names.clone();
-        if is_done && !noted.query_is_read {
-            names.extend(query_names(&sent.uri));
+    pub fn names(&self, request: &RawRequest, succeeded: bool) -> Vec<String> {
+        let state = self.0.lock();
+        let mut names = state.names.clone();
+        if succeeded && !state.query_is_read {
+            names.extend(query_names(&request.uri));
         }
-        if is_done && noted.body.is_none() {
-            names.extend(body_names(&sent.body));
+        if succeeded && state.body.is_none() {
+            names.extend(body_names(&request.body));
         }
         names.truncate(LISTED_MAX);
         names

@@ -1,5 +1,6 @@
-//! WebSocket handshakes of the Phoenix mounts, in Phoenix's own order: query, origin, token and
-//! sub-protocol, version, credential, and only then whether it is an upgrade at all.
+//! Upgrades HTTP requests to WebSockets. For Phoenix sockets, the checks run in the same order as
+//! in Phoenix itself: query, origin, token and subprotocol, version, credential, and finally the
+//! upgrade headers.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -44,7 +45,7 @@ struct Opening {
     answer_subprotocol: bool,
 }
 
-/// Answers a request on a mount's WebSocket path.
+/// Handles a request to the WebSocket path of a Phoenix socket.
 pub async fn handle(
     app: Arc<App>,
     mut request: Request<Incoming>,
@@ -59,12 +60,16 @@ pub async fn handle(
     }
 
     let address = client_address(peer.address, request.headers(), &app.trusted_proxies);
-    let opening = match open(&app, &request, mount, address).await {
-        Ok(opening) => opening,
+    let accepted = match open(&app, &request, mount, address).await {
+        Ok(accepted) => accepted,
         Err(refusal) => return not_let_in(refused(&refusal)),
     };
-    let is_counted = address == peer.address.to_canonical();
-    if let (false, Err(refusal)) = (is_counted, handshake::admit(&app, address)) {
+
+    // A direct connection already passed the rate check when it was accepted, so only a proxied
+    // one is rejected here.
+    let is_proxied = address != peer.address.to_canonical();
+    let rate_check = handshake::admit(&app, address);
+    if is_proxied && let Err(refusal) = rate_check {
         return refused(&refusal);
     }
     if let Some(problem) = not_an_upgrade(&request) {
@@ -79,9 +84,9 @@ pub async fn handle(
         mount,
         version,
         principal,
-        place,
-        answer_subprotocol,
-    } = opening;
+        place: connection_permit,
+        answer_subprotocol: echo_subprotocol,
+    } = accepted;
 
     let core = app.core.clone();
     let mut response = open_for(&app, &mut request, peer, async move |sink| {
@@ -89,7 +94,7 @@ pub async fn handle(
             core,
             mount,
             principal,
-            place,
+            place: connection_permit,
             version,
             sink,
         })
@@ -99,7 +104,7 @@ pub async fn handle(
         CACHE_CONTROL,
         HeaderValue::from_static("max-age=0, private, must-revalidate"),
     );
-    if answer_subprotocol {
+    if echo_subprotocol {
         let phoenix = HeaderValue::from_static(SUBPROTOCOL);
         response
             .headers_mut()
@@ -128,19 +133,19 @@ async fn open<B>(
         })?;
 
     let version = handshake::version(app, &params, address)?;
-    let shown = handshake::shown_secret(
+    let credential = handshake::shown_secret(
         mount,
         &params,
         subprotocol.token.as_deref(),
         request.headers(),
     );
-    let (principal, place) =
-        handshake::connect(app, mount, &params, shown.as_ref(), address).await?;
+    let (principal, connection_permit) =
+        handshake::connect(app, mount, &params, credential.as_ref(), address).await?;
     Ok(Opening {
         mount,
         version,
         principal,
-        place,
+        place: connection_permit,
         answer_subprotocol: subprotocol.answer,
     })
 }
@@ -158,7 +163,8 @@ pub(crate) fn check_origin(app: &App, headers: &HeaderMap, address: IpAddr) -> R
 }
 
 pub(crate) fn header<'a>(headers: &'a HeaderMap, name: &HeaderName) -> Option<&'a str> {
-    // A non-text header matches no pattern.
+    // A header that is not text becomes "null", so that it is rejected rather than treated as
+    // absent.
     headers
         .get(name)
         .map(|value| value.to_str().unwrap_or("null"))
@@ -166,7 +172,7 @@ pub(crate) fn header<'a>(headers: &'a HeaderMap, name: &HeaderName) -> Option<&'
 
 /// Why a request is not a valid upgrade, using Phoenix's messages where they help.
 pub(crate) fn not_an_upgrade<B>(request: &Request<B>) -> Option<String> {
-    let shown = |name: &str| {
+    let format_values = |name: &str| {
         let values: Vec<_> = request
             .headers()
             .get_all(name)
@@ -176,7 +182,7 @@ pub(crate) fn not_an_upgrade<B>(request: &Request<B>) -> Option<String> {
         format!("{values:?}")
     };
 
-    let has = |name: &str, token: &str| {
+    let has_token = |name: &str, token: &str| {
         request
             .headers()
             .get_all(name)
@@ -189,17 +195,17 @@ pub(crate) fn not_an_upgrade<B>(request: &Request<B>) -> Option<String> {
             })
     };
 
-    if !has("connection", "upgrade") {
+    if !has_token("connection", "upgrade") {
         return Some(format!(
             "'connection' header must contain 'upgrade', got {}",
-            shown("connection")
+            format_values("connection")
         ));
     }
 
     if !is_upgrade_request(request) {
         return Some(format!(
             "'upgrade' header must contain 'websocket', got {}",
-            shown("upgrade")
+            format_values("upgrade")
         ));
     }
 
@@ -208,10 +214,10 @@ pub(crate) fn not_an_upgrade<B>(request: &Request<B>) -> Option<String> {
         return Some("'sec-websocket-key' header is absent or malformed".into());
     }
 
-    if !has("sec-websocket-version", "13") {
+    if !has_token("sec-websocket-version", "13") {
         return Some(format!(
             "'sec-websocket-version' header must equal '13', got {}",
-            shown("sec-websocket-version")
+            format_values("sec-websocket-version")
         ));
     }
 
@@ -229,8 +235,8 @@ pub(crate) fn text(status: StatusCode, text: String) -> Response<Body> {
 
 /// Checks whether a socket may be opened. Direct connections were already rate-limited on accept.
 ///
-/// The error is the response for a disallowed origin, a request that is not an upgrade, an address
-/// over its connection rate, or a draining node.
+/// Returns the client's address. Fails with an error response if the origin is not allowed, the
+/// request is not an upgrade, the address exceeds its connection rate, or the node is draining.
 pub(crate) fn check_opening<B>(
     app: &App,
     request: &Request<B>,
@@ -250,8 +256,9 @@ pub(crate) fn check_opening<B>(
         return Err(text(StatusCode::BAD_REQUEST, problem).into());
     }
 
-    let is_counted = address == peer.address.to_canonical();
-    if let (false, Err(refusal)) = (is_counted, handshake::admit(app, address)) {
+    let is_proxied = address != peer.address.to_canonical();
+    let rate_check = handshake::admit(app, address);
+    if is_proxied && let Err(refusal) = rate_check {
         return Err(refused(&refusal).into());
     }
     if app.core.is_draining() {
@@ -260,12 +267,13 @@ pub(crate) fn check_opening<B>(
     Ok(address)
 }
 
-/// Completes the upgrade. `begin` creates the protocol handler once the connection's sink exists.
+/// Completes the upgrade. `start_handler` creates the protocol handler, given the sink (the queue
+/// through which output is written to the connection).
 pub(crate) fn open_for<S: SocketHandler, F, B>(
     app: &Arc<App>,
     request: &mut Request<B>,
     peer: Peer,
-    begin: impl FnOnce(Arc<Sink>) -> F + Send + 'static,
+    start_handler: impl FnOnce(Arc<Sink>) -> F + Send + 'static,
 ) -> Response<Body>
 where
     F: Future<Output = Arc<S>> + Send,
@@ -274,23 +282,22 @@ where
         return text(StatusCode::BAD_REQUEST, "not a WebSocket handshake".into());
     };
 
-    let (app, from) = (
-        app.clone(),
-        client_address(peer.address, request.headers(), &app.trusted_proxies),
-    );
+    let app = app.clone();
+    let client_ip = client_address(peer.address, request.headers(), &app.trusted_proxies);
     span::spawn(async move {
-        let Some((io, early)) = take_apart(upgraded).await else {
+        let Some((io, early_bytes)) = take_apart(upgraded).await else {
             return;
         };
 
-        let wire = Sink::new(io, S::sink_limits(&app.config.limits));
-        let handler = begin(wire.clone()).await;
+        let sink = Sink::new(io, S::sink_limits(&app.config.limits));
+        let handler = start_handler(sink.clone()).await;
         app.websockets.add(Box::new(Connection::new(
             handler,
-            wire,
-            &early,
-            (peer.place, peer.open),
-            from,
+            sink,
+            &early_bytes,
+            peer.place,
+            peer.open,
+            client_ip,
         )));
     });
     response.map(|_| Body::empty())
@@ -299,15 +306,16 @@ where
 /// The socket of an upgraded connection, and any bytes that arrived right after the handshake.
 async fn take_apart(upgraded: UpgradeFut) -> Option<(Io, Bytes)> {
     let upgraded = upgraded.await.ok()?.into_inner().into_inner();
-    let (tcp, session, early) = match upgraded.downcast::<TokioIo<WriteTimeoutStream<Stream>>>() {
-        Ok(parts) => (parts.io.into_inner().into_inner(), None, parts.read_buf),
-        Err(upgraded) => {
-            let parts = upgraded
-                .downcast::<TokioIo<WriteTimeoutStream<TlsStream<Stream>>>>()
-                .ok()?;
-            let (tcp, session) = parts.io.into_inner().into_inner().into_inner();
-            (tcp, Some(session), parts.read_buf)
-        }
-    };
-    Some((Io::new(tcp.into_std().ok()?, session), early))
+    let (tcp, session, early_bytes) =
+        match upgraded.downcast::<TokioIo<WriteTimeoutStream<Stream>>>() {
+            Ok(parts) => (parts.io.into_inner().into_inner(), None, parts.read_buf),
+            Err(upgraded) => {
+                let parts = upgraded
+                    .downcast::<TokioIo<WriteTimeoutStream<TlsStream<Stream>>>>()
+                    .ok()?;
+                let (tcp, session) = parts.io.into_inner().into_inner().into_inner();
+                (tcp, Some(session), parts.read_buf)
+            }
+        };
+    Some((Io::new(tcp.into_std().ok()?, session), early_bytes))
 }

@@ -1,11 +1,12 @@
-//! The job that ends payment proposals, negotiations, votes and interventions at their deadlines,
-//! and fires schedules.
+//! The periodic job that expires payment proposals, negotiations, votes and interventions at their
+//! deadlines. It also starts scheduled tasks.
 
 use muster_platform::error::RunError;
 
 use crate::app::App;
 
-/// Only the first node wakes for a deadline.
+/// Waits until the next deadline. Only the cluster's first node does so. On other nodes, this never
+/// returns.
 pub(super) async fn wait(app: &App) {
     if app.core.presence.is_first_of_nodes() {
         app.core.deadlines.wait().await;
@@ -24,7 +25,7 @@ pub(super) async fn run(app: &App) -> Result<(), RunError> {
 
 async fn sweep(app: &App) -> Result<(), RunError> {
     let core = &app.core;
-    // Concurrently: a backlog or failure of one kind does not hold up the others.
+    // The sweeps run concurrently, so that a backlog or failure in one does not delay the others.
     let (payments, negotiations, teams, deal_waits, interventions, schedules) = tokio::join!(
         core.payments.sweep(),
         core.negotiations.sweep(),

@@ -1,4 +1,8 @@
-//! All periodic work of a node, in one table.
+//! The table of all periodic jobs: maintenance work that a node runs on a timer.
+//!
+//! Some jobs work on the shared store, so one node can run them for the whole cluster. The node
+//! that comes first in the member list does that. The other nodes skip most periods, as set by
+//! `skipping`.
 
 mod deadlines;
 mod runner;
@@ -19,13 +23,13 @@ use self::runner::Period::{After, Continuous, EveryMs, EveryMsOrAfter, PauseMs};
 use crate::app::App;
 use crate::clock_sync;
 
-/// Concurrent writes of last-seen times: many, so that the agents of a lost node share few
-/// transactions.
+/// How many last-seen times are written concurrently. The number is high, so that the writes for
+/// all agents of a failed node are grouped into few transactions.
 const LAST_SEEN_WRITES_MAX: usize = 256;
 
 static LAST_SEEN_FAILURES: FailureLog = FailureLog::new("last-seen times");
 
-/// One row: name, period and the work, which may use `.await` and `?`.
+/// Defines a job from its name, its period and its work. The work may use `.await` and `?`.
 macro_rules! job {
     ($name:literal, $period:expr, |$app:ident| $work:expr) => {
         Job::<App> {
@@ -45,7 +49,7 @@ macro_rules! job {
 
 #[rustfmt::skip]
 fn table(app: &App) -> Vec<Job<App>> {
-    // A stall is reported late by no more than a fraction of its timeout.
+    // Checking this often reports a stalled task at most a small fraction of its timeout late.
     let stalls_ms = (app.config.limits.provider_absent_ms / 50).clamp(50, 15_000);
     let alerts_ms = app.core.alerts.every_ms();
 let webhooks_ms = app.config.webhooks.poll_ms.max(10);
@@ -96,7 +100,8 @@ let webhooks_ms = app.config.webhooks.poll_ms.max(10);
         job!("app usage", EveryMs(1_000), |app| app.realtime.meters.flush().await?),
         job!("token expiry", After(|app| Box::pin(app.realtime.expiries.wait(&app.core.environment))),
             |app| app.realtime.expiries.end_expired(app.core.environment.now())),
-        // Hosts and workers that are still connected go on working during a drain.
+        // These jobs continue during shutdown, because hosts and workers that are still connected
+        // keep working.
         job!("work queues", Continuous, |app| app.core.sweeper.run().await)
             .during_drain(has_connections),
         job!("silent workers", EveryMs(1_000), |app| app.core.sweeper.check_silent_workers())
@@ -133,7 +138,8 @@ let webhooks_ms = app.config.webhooks.poll_ms.max(10);
     jobs
 }
 
-/// The first node runs the job at every period, and all others together about as often.
+/// Returns how many periods to skip so that the first node runs the job in every period, and all
+/// other nodes together run it about as often.
 fn shared_among_nodes(app: &App) -> usize {
     if app.core.presence.is_first_of_nodes() {
         0
@@ -148,19 +154,20 @@ fn shared_among_nodes(app: &App) -> usize {
     }
 }
 
-/// For the jobs that every node must run. From five nodes on, all but the first run them less
-/// often, down to a tenth.
+/// Returns how many periods to skip for a job that every node must run. In a cluster of five or
+/// more nodes, all but the first node run it less often, down to one period in ten.
 fn in_large_cluster(app: &App) -> usize {
     (shared_among_nodes(app) / 2).saturating_sub(1).min(9)
 }
 
-/// For the jobs that one node does for all. The others run them rarely, in case the first cannot
-/// reach the store.
+/// Returns how many periods to skip for a job that the first node does for the whole cluster. The
+/// other nodes still run it occasionally, in case the first node cannot reach the store.
 fn unless_first(app: &App) -> usize {
     10 * shared_among_nodes(app)
 }
 
-/// A node reports a backlog until a run of its own has found none.
+/// Like [`unless_first`], but a node that has found a backlog of expired data skips no periods. It
+/// reports that backlog until one of its own runs finds none.
 fn unless_first_or_behind(app: &App, kind: Expiry) -> usize {
     if app.core.expiry.is_behind(kind) {
         0
@@ -170,8 +177,8 @@ fn unless_first_or_behind(app: &App, kind: Expiry) -> usize {
 }
 
 pub fn start(app: &Arc<App>, stop: &CancellationToken) {
-    // Timers that begin together wake an idle node together, and the wake-ups are most of what it
-    // costs.
+    // All timers are created before any job is spawned. They then fire together, which minimizes
+    // wake-ups, the main cost of an idle node.
     let jobs: Vec<_> = table(app)
         .into_iter()
         .map(|job| job.run_until(app.clone(), stop.clone()))
@@ -236,11 +243,11 @@ async fn check_disk(app: &App) -> Result<(), RunError> {
     // Some network file systems report no size.
     if volume.f_blocks > 0 {
         let free_bytes = volume.f_bavail.saturating_mul(volume.f_frsize);
-        let shown = i64::try_from(free_bytes).unwrap_or(i64::MAX);
+        let gauge_value = i64::try_from(free_bytes).unwrap_or(i64::MAX);
         app.metrics
             .store_free
             .get_or_create(&[("store", "embedded")])
-            .set(shown);
+            .set(gauge_value);
         app.core.alerts.note_free_bytes(free_bytes);
     }
 

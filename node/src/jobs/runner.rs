@@ -1,5 +1,5 @@
-//! Runs one job in a task of its own, so that no job waits for another. A job that fails is tried
-//! again at its next period.
+//! Runs one periodic job in its own tokio task, so that no job waits for another. A job that fails
+//! is tried again in its next period.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,21 +19,21 @@ type Step<S, T> = for<'a> fn(&'a S) -> BoxFuture<'a, T>;
 pub(super) struct Job<S> {
     pub name: &'static str,
     pub period: Period<S>,
-    /// Keeps the job running during a drain for as long as it returns true.
+    /// Keeps the job running while the node shuts down, for as long as this function returns true.
     pub outlives_stop: Option<fn(&S) -> bool>,
-    /// How many periods this node lets pass between two runs.
+    /// How many periods this node skips between two runs.
     pub periods_skipped: fn(&S) -> usize,
     pub run: Step<S, Result<(), RunError>>,
 }
 
 pub(super) enum Period<S> {
-    /// At startup, then at this interval. Missed runs are skipped.
+    /// Runs at startup, and then at this interval. Missed runs are skipped.
     EveryMs(u64),
-    /// Like `EveryMs`, and also each time this future resolves.
+    /// Like `EveryMs`, but also runs each time this future resolves.
     EveryMsOrAfter(u64, Step<S, ()>),
     /// Sleeps this long before each run.
     PauseMs(u64),
-    /// Each time this future resolves.
+    /// Runs each time this future resolves.
     After(Step<S, ()>),
     /// A single run that schedules its own work, and is cancelled at shutdown.
     Continuous,
@@ -54,7 +54,8 @@ impl<S> Job<S> {
         }
     }
 
-    /// An interval counts from this call, not from the first poll.
+    /// Returns the future that runs the job until `stop`. Its interval starts with this call, not
+    /// with the first poll.
     pub fn run_until(self, state: Arc<S>, stop: CancellationToken) -> impl Future<Output = ()> {
         let timer = match self.period {
             Period::EveryMs(ms) | Period::EveryMsOrAfter(ms, _) => Some(interval(ms)),
@@ -79,6 +80,7 @@ impl<S> Job<S> {
         };
 
         let failures = FailureLog::new(self.name);
+        // `usize::MAX` forces a run, both at startup and when the job's future resolves.
         let mut skipped = usize::MAX;
         while is_needed() {
             let tick = OptionFuture::from(timer.as_mut().map(Interval::tick));
@@ -99,6 +101,7 @@ impl<S> Job<S> {
                 () = due => {}
                 () = drained() => return,
             }
+
             if skipped < (self.periods_skipped)(&state) {
                 skipped += 1;
                 continue;
@@ -110,7 +113,8 @@ impl<S> Job<S> {
                 () = drained(), if matches!(self.period, Period::Continuous) => return,
             };
             match outcome {
-                // A stopping node closes its store without waiting for the runs that are under way.
+                // A stopping node closes its store without waiting for running jobs, so an error is
+                // expected.
                 Err(error) if !is_needed() => {
                     tracing::debug!(job = self.name, %error, "background job was interrupted")
                 }

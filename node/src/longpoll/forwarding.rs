@@ -1,10 +1,11 @@
-//! Forwards a long-poll request over the cluster link to the node that has its session, so clients
-//! work behind a round-robin load balancer at the cost of one hop. That node checks token and
-//! credential itself.
+//! Forwards a long-poll request over the cluster link to the node that has its session. Clients
+//! therefore work behind a round-robin load balancer, at the cost of one hop. The receiving node
+//! checks the token and the credential itself.
 //!
-//! The token names the node. The name is looked up among the members, so a forged token cannot lead
-//! to an address. If the node is gone, the answer is 410 with a new session, in which clients
-//! rejoin and resume by seq. A client that keeps getting 410 is slowed to one answer a second.
+//! The session token contains the node's name. The name is looked up among the cluster's members,
+//! so a forged token cannot direct a request to an arbitrary address. If the node is gone, the
+//! client gets status 410 and a new session, in which it rejoins its topics and resumes its
+//! streams. A client that keeps getting 410 is throttled to one response a second.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -36,9 +37,10 @@ const BODIES_BYTES_MAX: usize = 4 * BODY_BYTES_MAX;
 /// Forwarded requests in flight, in both directions.
 pub struct ForwardedRequests {
     numbers: AtomicU64,
-    /// Requests of this node's clients, by request number.
+    /// Requests that this node has forwarded, by request number, with the target node and the reply
+    /// channel.
     asked: Mutex<HashMap<u64, (NodeKey, oneshot::Sender<Answer>)>>,
-    /// Polls of other nodes' clients.
+    /// Polls that this node is handling for other nodes, by sending node and request number.
     answering: Mutex<HashMap<(NodeKey, u64), AbortHandle>>,
     bodies: Semaphore,
 }
@@ -54,7 +56,8 @@ impl Default for ForwardedRequests {
     }
 }
 
-/// A request pending on another node, which is notified if the client disconnects.
+/// Guards a request that is pending on another node. If it is dropped before the reply arrives, for
+/// example because the client disconnected, it tells that node to cancel the request.
 struct Waiting<'a> {
     polls: &'a LongPolls,
     node: &'a NodeKey,
@@ -63,19 +66,19 @@ struct Waiting<'a> {
 
 impl Drop for Waiting<'_> {
     fn drop(&mut self) {
-        let is_open = self
+        let was_pending = self
             .polls
             .across
             .asked
             .lock()
             .remove(&self.number)
             .is_some();
-        if is_open {
+        if was_pending {
             let given_up = Message::Poll(ForwardedPoll {
                 number: self.number,
                 what: PollPeerMessage::GivenUp,
             });
-            let _gone = self.polls.core.cluster.send(self.node, given_up);
+            let _ = self.polls.core.cluster.send(self.node, given_up);
         }
     }
 }
@@ -99,50 +102,51 @@ pub async fn ask(
     polls: &LongPolls,
     token: &Token,
     mount: Mount,
-    shown: Option<SecretHash>,
+    credential_hash: Option<SecretHash>,
     request: Request,
 ) -> Option<Answer> {
     let node = node_of(polls, token)?;
-    let across = &polls.across;
-    let _body = match &request {
+    let forwarded = &polls.across;
+    let _body_permit = match &request {
         Request::Poll => None,
         Request::Post { body, .. } => {
-            let units = u32::try_from(body.len().div_ceil(UNIT_BYTES)).unwrap_or(u32::MAX);
-            Some(across.bodies.acquire_many(units).await.ok()?)
+            let permits = u32::try_from(body.len().div_ceil(UNIT_BYTES)).unwrap_or(u32::MAX);
+            Some(forwarded.bodies.acquire_many(permits).await.ok()?)
         }
     };
 
-    let number = across.numbers.fetch_add(1, Ordering::Relaxed);
-    let (reply, answer) = oneshot::channel();
-    across.asked.lock().insert(number, (node.clone(), reply));
-    let waiting = Waiting {
+    let number = forwarded.numbers.fetch_add(1, Ordering::Relaxed);
+    let (reply, response) = oneshot::channel();
+    forwarded.asked.lock().insert(number, (node.clone(), reply));
+    let guard = Waiting {
         polls,
         node: &node,
         number,
     };
 
-    let asked = ForwardedRequest {
+    let forwarded_request = ForwardedRequest {
         token: token.reveal(),
         mount: mount.path().into(),
-        shown: shown.map(|shown| *shown.as_bytes()),
+        shown: credential_hash.map(|credential_hash| *credential_hash.as_bytes()),
         request,
     };
 
-    if !polls.core.cluster.send(
-        &node,
-        Message::Poll(ForwardedPoll {
-            number,
-            what: PollPeerMessage::Ask(asked),
-        }),
-    ) {
+    let message = Message::Poll(ForwardedPoll {
+        number,
+        what: PollPeerMessage::Ask(forwarded_request),
+    });
+    if !polls.core.cluster.send(&node, message) {
         return None;
     }
 
-    // Within one window the node either answers or is detected as down.
+    // Within one poll window, the node either replies or is detected as down.
     let timeout = Duration::from_millis(2 * polls.core.limits.longpoll_window_ms);
-    let answer = tokio::time::timeout(timeout, answer).await;
-    drop(waiting);
-    answer.ok()?.ok().filter(|answer| *answer != Answer::Gone)
+    let response = tokio::time::timeout(timeout, response).await;
+    drop(guard);
+    response
+        .ok()?
+        .ok()
+        .filter(|response| *response != Answer::Gone)
 }
 
 /// Receives requests and replies from other nodes.
@@ -150,7 +154,7 @@ struct ForwardingListener(Weak<LongPolls>);
 
 /// Registers the listener for forwarded requests and replies.
 pub fn listen(polls: &Arc<LongPolls>) {
-    let _only_once = polls
+    let _ = polls
         .core
         .polls
         .set(Arc::new(ForwardingListener(Arc::downgrade(polls))));
@@ -162,42 +166,45 @@ impl Polls for ForwardingListener {
             return;
         };
 
-        let across = &polls.across;
+        let forwarded = &polls.across;
         match what {
-            PollPeerMessage::Answer(answer) => {
-                let asked = across.asked.lock().remove(&number);
-                if let Some((_, reply)) = asked.filter(|(asked, _)| *asked == node) {
-                    let _client_gone = reply.send(answer);
+            PollPeerMessage::Answer(response) => {
+                let pending = forwarded.asked.lock().remove(&number);
+                if let Some((target_node, reply)) = pending
+                    && target_node == node
+                {
+                    // Sending fails only if the client has disconnected.
+                    let _ = reply.send(response);
                 }
             }
             PollPeerMessage::GivenUp => {
-                if let Some(answering) = across.answering.lock().remove(&(node, number)) {
-                    answering.abort();
+                if let Some(incoming) = forwarded.answering.lock().remove(&(node, number)) {
+                    incoming.abort();
                 }
             }
-            PollPeerMessage::Ask(asked) => {
-                let is_poll = asked.request == Request::Poll;
+            PollPeerMessage::Ask(forwarded_request) => {
+                let is_poll = forwarded_request.request == Request::Poll;
                 let key = (node.clone(), number);
-                let mut answering = across.answering.lock();
+                let mut incoming = forwarded.answering.lock();
                 let serving = polls.clone();
                 let task = polls.handlers.spawn(async move {
-                    let answer = answer(&serving, asked).await;
+                    let response = answer(&serving, forwarded_request).await;
                     serving
                         .across
                         .answering
                         .lock()
                         .remove(&(node.clone(), number));
 
-                    let answer = Message::Poll(ForwardedPoll {
+                    let response = Message::Poll(ForwardedPoll {
                         number,
-                        what: PollPeerMessage::Answer(answer),
+                        what: PollPeerMessage::Answer(response),
                     });
-                    let _gone = serving.core.cluster.send(&node, answer);
+                    let _ = serving.core.cluster.send(&node, response);
                 });
 
                 // Only polls can be cancelled: a POST completes even if its client disconnects.
                 if is_poll {
-                    answering.insert(key, task.abort_handle());
+                    incoming.insert(key, task.abort_handle());
                 }
             }
         }
@@ -208,45 +215,48 @@ impl Polls for ForwardingListener {
             return;
         };
 
-        let across = &polls.across;
+        let forwarded = &polls.across;
         // Dropping the reply senders wakes the waiting requests.
-        across.asked.lock().retain(|_, (asked, _)| asked != node);
-        across.answering.lock().retain(|(asking, _), answering| {
-            let stays = asking != node;
-            if !stays {
-                answering.abort();
+        forwarded
+            .asked
+            .lock()
+            .retain(|_, (target_node, _)| target_node != node);
+        forwarded.answering.lock().retain(|(source_node, _), task| {
+            let is_other_node = source_node != node;
+            if !is_other_node {
+                task.abort();
             }
-            stays
+            is_other_node
         });
     }
 }
 
-/// Answers a request of another node's client.
-async fn answer(longpolls: &LongPolls, asked: ForwardedRequest) -> Answer {
+/// Handles a request that another node has forwarded.
+async fn answer(longpolls: &LongPolls, forwarded_request: ForwardedRequest) -> Answer {
     let mount = Mount::ALL
         .iter()
         .copied()
-        .find(|mount| mount.path() == asked.mount);
-    let shown = asked.shown.map(SecretHash::from_bytes);
-    let session = Token::presented(&asked.token)
+        .find(|mount| mount.path() == forwarded_request.mount);
+    let credential_hash = forwarded_request.shown.map(SecretHash::from_bytes);
+    let session = Token::presented(&forwarded_request.token)
         .zip(mount)
-        .and_then(|(token, mount)| longpolls.find(&token, mount, shown));
+        .and_then(|(token, mount)| longpolls.find(&token, mount, credential_hash));
     let Some(session) = session else {
         return Answer::Gone;
     };
 
-    match asked.request {
+    match forwarded_request.request {
         Request::Poll => session.poll().await.map_or(Answer::Gone, Answer::Body),
         Request::Post { lines, body } => {
             let Some(_lock) = session.lock_posts().await else {
                 return Answer::Outcome(Status::NotTaken as u16);
             };
-            let form = if lines {
+            let format = if lines {
                 BodyForm::Lines
             } else {
                 BodyForm::Whole
             };
-            Answer::Outcome(session.post(form, &body).await as u16)
+            Answer::Outcome(session.post(format, &body).await as u16)
         }
     }
 }

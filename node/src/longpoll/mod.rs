@@ -1,15 +1,17 @@
-//! Long-poll sockets: the same [`Socket`] as behind a WebSocket, with a session as its transport.
+//! Long-poll sessions. A session runs the same [`Socket`] as a WebSocket does, but its transport is
+//! a series of HTTP requests. Each GET waits for output for at most one poll window
+//! (`limits.longpoll_window_ms`).
 //!
-//! Output waits as frames in the socket's sink until a GET collects it, so fan-out, backpressure,
-//! slow readers and overload work as for any socket.
+//! Output waits as frames in the socket's sink (its bounded output queue) until a GET collects it.
+//! Fan-out, backpressure, slow readers and overload therefore work as for any other socket.
 //!
-//! Delivery is at most once. Confirming receipt would need a new token with each answer, and a
-//! client that kept its first token would get everything again forever. The npm clients start a new
-//! session after any failed GET anyway, and streams resume by seq. A GET abandoned before its
-//! answer consumes nothing.
+//! Delivery is at most once. Confirming receipt would need a new token with each response, and a
+//! client that kept its first token would then get everything again forever. The npm clients start
+//! a new session after any failed GET anyway, and streams resume by sequence number. A GET that is
+//! abandoned before its response consumes nothing.
 //!
 //! A session ends after one and a half windows without a GET, or on anything that would close a
-//! WebSocket. A waiting GET then returns at once, remaining output is kept for two seconds for a
+//! WebSocket. A waiting GET then returns at once. Remaining output is kept for two seconds for a
 //! last GET, and after that the status is 410.
 
 pub mod forwarding;
@@ -53,6 +55,7 @@ const SMALL_BODY_BYTES: usize = 4 * 1024;
 /// How long an ended session keeps its undelivered output.
 const LINGER: Duration = Duration::from_secs(2);
 
+/// The long-poll sessions of this node, and their shared limits.
 pub struct LongPolls {
     core: Arc<Core>,
     /// Requests that other nodes forward run here, so that a drain waits for them.
@@ -73,14 +76,15 @@ const LOST: Rate = Rate {
     period_ms: 1_000,
     burst: 5,
 };
-/// Maximum delay of such a response: clients time out after one poll window.
+/// The maximum delay of a throttled response. It is short, because clients time out after one poll
+/// window.
 const SLOWED_MS_MAX: u64 = 5_000;
 
 impl LongPolls {
     #[must_use]
     pub fn new(core: &Arc<Core>, handlers: TaskTracker, open_sessions: Gauge) -> Self {
         let limits = &core.limits;
-        // The body of one request always fits.
+        // The pool must be large enough for the body of one request.
         let bytes = limits
             .longpoll_bodies_bytes_max
             .max(limits.longpoll_body_bytes_max);
@@ -97,7 +101,7 @@ impl LongPolls {
         }
     }
 
-    /// Reserves a session slot; `None` at the limit.
+    /// Reserves a session slot. Returns `None` if the tenant or the node is at its limit.
     #[must_use]
     pub fn place(&self, tenant: Tenant) -> Option<Share<Tenant>> {
         self.places.try_take(tenant, 1)
@@ -106,23 +110,23 @@ impl LongPolls {
     /// Grows a body's memory reservation. Small bodies need none.
     pub fn grow(
         &self,
-        place: &mut Option<Share<Tenant>>,
+        reservation: &mut Option<Share<Tenant>>,
         tenant: Tenant,
         bytes: usize,
     ) -> Result<(), Full> {
-        match place {
+        match reservation {
             _ if bytes <= SMALL_BODY_BYTES => {}
-            Some(place) => place.resize(bytes).then_some(()).ok_or(Full)?,
-            None => *place = Some(self.bodies.try_take(tenant, bytes).ok_or(Full)?),
+            Some(reservation) => reservation.resize(bytes).then_some(()).ok_or(Full)?,
+            None => *reservation = Some(self.bodies.try_take(tenant, bytes).ok_or(Full)?),
         }
         Ok(())
     }
 
-    /// Delays a "session gone" response if the client has exceeded the `LOST` rate.
-    pub async fn slow_down(&self, shown: [u8; 32], environment: &Environment) {
-        let begun_ms = environment.monotonic_ms();
-        while let Err(after_ms) = self.lost.take(shown, environment.monotonic_ms())
-            && environment.monotonic_ms() - begun_ms < SLOWED_MS_MAX
+    /// Delays a "session gone" response if the client has exceeded `UNKNOWN_SESSION_RATE`.
+    pub async fn slow_down(&self, client_key: [u8; 32], environment: &Environment) {
+        let started_ms = environment.monotonic_ms();
+        while let Err(after_ms) = self.lost.take(client_key, environment.monotonic_ms())
+            && environment.monotonic_ms() - started_ms < SLOWED_MS_MAX
         {
             tokio::time::sleep(Duration::from_millis(after_ms)).await;
         }
@@ -135,30 +139,29 @@ impl LongPolls {
         &self,
         token: &Token,
         mount: Mount,
-        shown: Option<SecretHash>,
+        credential_hash: Option<SecretHash>,
     ) -> Option<Arc<Session>> {
         let session = self.sessions.lock().get(&token.id()).cloned()?;
-        let is_theirs = session.token.matches(token)
+        let is_match = session.token.matches(token)
             && session.socket.mount == mount
-            && shown.is_none_or(|shown| shown == session.opened_by);
-        is_theirs.then_some(session)
+            && credential_hash.is_none_or(|credential_hash| credential_hash == session.opened_by);
+        is_match.then_some(session)
     }
 
     /// Opens a session and spawns the task that runs it.
     #[must_use]
-    pub fn open(self: &Arc<Self>, opening: Opening) -> Arc<Session> {
-        let way_out = Arc::new(WayOut::default());
+    pub fn open(self: &Arc<Self>, new_session: Opening) -> Arc<Session> {
+        let buffer = Arc::new(WayOut::default());
         let limits = &*self.core.limits;
-        let socket = Socket::start((opening.parts)(Sink::new(
-            Exit(way_out.clone()),
-            SinkLimits::from(limits),
-        )));
+        let sink = Sink::new(Exit(buffer.clone()), SinkLimits::from(limits));
+        let socket = Socket::start((new_session.parts)(sink));
 
         let window_ms = limits
             .longpoll_window_ms
             .min(limits.socket_idle_timeout_ms / 2);
         let environment = &self.core.environment;
         self.open_sessions.inc();
+
         let cluster = &self.core.cluster;
         let token = Token::generate(environment.random());
         let token = if cluster.is_alone() {
@@ -169,17 +172,17 @@ impl LongPolls {
 
         let session = Arc::new(Session {
             token,
-            opened_by: opening.opened_by,
+            opened_by: new_session.opened_by,
             lifetime: Mutex::new(Lifetime::new(window_ms, environment.monotonic_ms())),
             window: Duration::from_millis(window_ms),
             socket,
-            way_out,
+            way_out: buffer,
             ping: Mutex::default(),
             posting: tokio::sync::Mutex::default(),
             changed: Notify::new(),
             over: AtomicBool::new(false),
             counted: self.open_sessions.clone(),
-            _place: opening.place,
+            _place: new_session.place,
         });
 
         self.sessions
@@ -198,13 +201,13 @@ pub struct Full;
 pub struct Opening {
     /// Builds the socket's parts around its sink.
     pub parts: Box<dyn FnOnce(Arc<Sink>) -> SocketParts + Send>,
-    /// Hash of the credential that opened it.
+    /// The hash of the credential that opens the session.
     pub opened_by: SecretHash,
     /// Counts against the session limit.
     pub place: Share<Tenant>,
 }
 
-/// One client that polls.
+/// The server side of one long-poll client.
 pub struct Session {
     token: Token,
     opened_by: SecretHash,
@@ -213,9 +216,10 @@ pub struct Session {
     /// Locked while collecting messages, so that only the newest GET receives them.
     lifetime: Mutex<Lifetime>,
     window: Duration,
-    /// The last ping covered by a response. The next GET acknowledges it.
+    /// The last ping that was written among the messages of a response. The next GET shows that the
+    /// response arrived, and so counts as the pong.
     ping: Mutex<Option<Vec<u8>>>,
-    /// Serialises POSTs.
+    /// Ensures that only one POST is handled at a time.
     posting: tokio::sync::Mutex<()>,
     /// Notified when output is queued or collected, or the session ends.
     changed: Notify,
@@ -242,17 +246,17 @@ struct Gate {
     room: usize,
 }
 
-/// [`WayOut`] as the sink's transport.
+/// The sink's transport, which writes into the poll buffer.
 struct Exit(Arc<WayOut>);
 
 impl Transport for Exit {
     fn try_write(&self, parts: &[IoSlice<'_>]) -> io::Result<usize> {
-        let mut gate = self.0.0.lock();
+        let mut buffer = self.0.0.lock();
         let mut written = 0;
         for part in parts {
-            let taken = part.len().min(gate.room);
-            gate.outbox.push(&part[..taken]);
-            gate.room -= taken;
+            let taken = part.len().min(buffer.room);
+            buffer.outbox.push(&part[..taken]);
+            buffer.room -= taken;
             written += taken;
         }
 
@@ -264,7 +268,7 @@ impl Transport for Exit {
     }
 }
 
-/// What a GET finds.
+/// The result of one attempt to collect messages for a GET.
 enum PollOutcome {
     Messages(Answer),
     Nothing,
@@ -272,7 +276,7 @@ enum PollOutcome {
     Never,
 }
 
-/// A pending GET; cancelled on drop.
+/// A GET in progress. Dropping it records that the GET has ended.
 struct Waiting<'a> {
     session: &'a Session,
     poll: longpoll::Poll,
@@ -306,7 +310,7 @@ impl Session {
             }
         }
 
-        let waiting = Waiting {
+        let pending_poll = Waiting {
             session: self,
             poll: self.lifetime.lock().begin(),
         };
@@ -325,9 +329,9 @@ impl Session {
             let changed = self.changed.notified();
             tokio::pin!(changed);
             changed.as_mut().enable();
-            match self.take(waiting.poll) {
-                PollOutcome::Messages(answer) => {
-                    return Some(answer.finish(Status::Ok, &self.token));
+            match self.take(pending_poll.poll) {
+                PollOutcome::Messages(response) => {
+                    return Some(response.finish(Status::Ok, &self.token));
                 }
                 PollOutcome::Never => break,
                 PollOutcome::Nothing => {}
@@ -350,39 +354,39 @@ impl Session {
             return PollOutcome::Never;
         }
 
-        let mut answer = Answer::new(self.socket.core.limits.longpoll_answer_bytes_max);
+        let mut response = Answer::new(self.socket.core.limits.longpoll_answer_bytes_max);
         loop {
-            let mut gate = self.way_out.0.lock();
+            let mut buffer = self.way_out.0.lock();
             // A message larger than the response limit is sent alone.
-            gate.room = answer
+            buffer.room = response
                 .room()
-                .saturating_sub(gate.outbox.len())
-                .max(gate.outbox.missing());
+                .saturating_sub(buffer.outbox.len())
+                .max(buffer.outbox.missing());
 
-            drop(gate);
+            drop(buffer);
             let flushed = self.socket.sink().flush();
-            let mut gate = self.way_out.0.lock();
-            gate.room = 0;
-            gate.outbox.fill(&mut answer);
+            let mut buffer = self.way_out.0.lock();
+            buffer.room = 0;
+            buffer.outbox.fill(&mut response);
 
             // The flush may have produced a partial message, or none.
-            if !answer.is_empty() || !matches!(flushed, Ok(Flushed::Blocked)) {
+            if !response.is_empty() || !matches!(flushed, Ok(Flushed::Blocked)) {
                 break;
             }
         }
 
         drop(lifetime);
-        if let Some(ping) = answer.ping_before.take() {
+        if let Some(ping) = response.ping_before.take() {
             self.socket.life().answered(self.socket.sink(), &ping);
         }
-        if let Some(ping) = answer.ping_within.take() {
+        if let Some(ping) = response.ping_within.take() {
             *self.ping.lock() = Some(ping);
         }
 
-        if !answer.is_empty() {
+        if !response.is_empty() {
             // Wake any POST blocked by backpressure.
             self.changed.notify_waiters();
-            return PollOutcome::Messages(answer);
+            return PollOutcome::Messages(response);
         }
 
         if self.socket.sink().is_closed() {
@@ -392,14 +396,15 @@ impl Session {
         }
     }
 
-    /// Ends the socket. With `keep_rest`, queued output is kept for a last GET.
-    fn end(&self, keep_rest: bool) {
+    /// Ends the socket. If `keep_output` is true, queued output is kept for a last GET.
+    fn end(&self, keep_output: bool) {
         let lifetime = self.lifetime.lock();
         if !self.over.swap(true, Ordering::AcqRel) {
-            if keep_rest {
+            if keep_output {
                 self.way_out.0.lock().room = usize::MAX;
-                // A socket that is dead already has nothing left.
-                let _flushed = self.socket.sink().flush();
+                // The flush fails only if the socket is already dead, in which case it has no
+                // output left.
+                let _ = self.socket.sink().flush();
                 self.way_out.0.lock().room = 0;
             }
             self.socket.finish();
@@ -417,8 +422,8 @@ async fn run_session(polls: Arc<LongPolls>, session: Arc<Session>) {
     let closed = loop {
         let closed = poll_fn(|context| {
             let sink = session.socket.sink();
-            // Only registers the waker; pending requests find existing output themselves.
-            let _has_work = sink.poll_work(context);
+            // This call only registers the waker. Pending requests collect any output themselves.
+            let _ = sink.poll_work(context);
             session.changed.notify_waiters();
             if sink.is_closed() {
                 Poll::Ready(())

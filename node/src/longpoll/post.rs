@@ -1,8 +1,9 @@
 //! Long-poll POSTs: passes their messages to the socket in order, with backpressure.
 //!
-//! A POST is accepted in full or ends the session with 408, because the client cannot tell how much
-//! was accepted. Every line counts, whereas Phoenix silently drops those beyond 100. A session's
-//! POSTs are read one at a time, which costs nothing because clients have only one in flight.
+//! A POST is either accepted in full or ends the session with 408, because the client could not
+//! tell how much of it was accepted. Every line is processed, whereas Phoenix silently drops the
+//! lines after the first 100. A session's POSTs are read one at a time, which costs nothing because
+//! clients have only one in flight.
 
 use muster_actors::connections::handler::SocketHandler;
 use muster_protocol::limits::Tenant;
@@ -40,34 +41,34 @@ impl Session {
         );
     }
 
-    /// Passes a body's messages to the socket. Each waits until in-flight messages and queued
-    /// output are within their limits, so a flood cannot grow memory.
+    /// Passes a body's messages to the socket. Each message waits until the in-flight messages and
+    /// the queued output are within their limits, so a flood cannot use more and more memory.
     ///
-    /// A POST that is not fully accepted within the window ends the session, because the client
-    /// cannot tell how much was. So does a malformed message, as on a WebSocket.
-    pub async fn post(&self, form: BodyForm, body: &[u8]) -> Taken {
+    /// The session ends if the POST is not fully accepted within the poll window. It also ends on a
+    /// malformed message, as a WebSocket would.
+    pub async fn post(&self, format: BodyForm, body: &[u8]) -> Taken {
         if self.socket.sink().is_closed() {
             return Status::Gone;
         }
         self.socket.heard();
-        let taken = tokio::time::timeout(self.window, self.hand_over(form, body)).await;
-        taken.unwrap_or_else(|_elapsed| {
+        let result = tokio::time::timeout(self.window, self.hand_over(format, body)).await;
+        result.unwrap_or_else(|_elapsed| {
             self.not_taken();
             Status::NotTaken
         })
     }
 
-    async fn hand_over(&self, form: BodyForm, body: &[u8]) -> Taken {
+    async fn hand_over(&self, format: BodyForm, body: &[u8]) -> Taken {
         let limits = self.socket.core.limits.clone();
         let version = self.socket.version();
-        let messages = PostedMessages::new(form, body, limits.message_bytes_max);
-        for (number, posted) in messages.enumerate() {
-            if number % MESSAGES_PER_YIELD == MESSAGES_PER_YIELD - 1 {
+        let messages = PostedMessages::new(format, body, limits.message_bytes_max);
+        for (index, posted) in messages.enumerate() {
+            if index % MESSAGES_PER_YIELD == MESSAGES_PER_YIELD - 1 {
                 tokio::task::yield_now().await;
             }
 
             if !self.may_hand_over().await {
-                return if number == 0 {
+                return if index == 0 {
                     Status::Gone
                 } else {
                     Status::NotTaken

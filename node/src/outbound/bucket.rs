@@ -1,5 +1,5 @@
-//! An S3-compatible bucket. Each piece of a file is an object of its own, so a cut upload leaves no
-//! hidden parts.
+//! Stores files in an S3-compatible bucket. Each piece of a file is a separate object. Unlike a
+//! multipart upload, an interrupted upload therefore leaves no invisible parts behind.
 
 mod settings;
 mod transport;
@@ -46,8 +46,7 @@ fn unavailable(error: object_store::Error) -> StoreError {
     })
 }
 
-/// Turns a missing object into `None`. Any other 404, such as that of a missing bucket, stays an
-/// error.
+/// Turns a missing object into `None`. Any other 404, such as for a missing bucket, stays an error.
 fn optional<T>(result: object_store::Result<T>) -> StoreResult<Option<T>> {
     match result {
         Ok(value) => Ok(Some(value)),
@@ -61,7 +60,7 @@ fn optional<T>(result: object_store::Result<T>) -> StoreResult<Option<T>> {
 }
 
 impl S3Bucket {
-    /// `None` if no bucket is set.
+    /// Returns `None` if no bucket is configured.
     pub fn new(
         files: &FilesConfig,
         roots: impl FnOnce() -> RootCertStore,
@@ -97,7 +96,7 @@ impl S3Bucket {
             .map_err(|error| StoreError::Unavailable(format!("files.prefix: {error}")))
     }
 
-    /// Tries every permission that a node needs, with a small object that it deletes again.
+    /// Checks every permission that a node needs, by writing, reading and deleting a small object.
     pub async fn probe(&self) -> StoreResult<()> {
         let path = self.path("muster-doctor")?;
         // Without the permission to list the bucket, S3 returns 403 for a missing object.

@@ -1,4 +1,5 @@
-//! The node's own HTTP requests: webhooks, a bucket, the keys of identity providers, and traces.
+//! HTTP requests that the node itself makes: to webhooks, an S3 bucket, identity providers and a
+//! trace collector.
 
 pub mod bucket;
 pub mod otlp;

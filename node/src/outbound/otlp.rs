@@ -1,5 +1,6 @@
-//! Sends the requests of the OTLP exporter, which runs on a thread without a runtime, and logs what
-//! the receiver does not take.
+//! The HTTP client of the OTLP trace exporter. The exporter runs on a thread without a tokio
+//! runtime, so this client spawns each request on the node's runtime. It logs failed exports and
+//! rejected spans.
 
 use std::time::Duration;
 use std::{fmt, io};
@@ -52,7 +53,7 @@ impl HttpClient for OtlpClient {
         let timeout = self.timeout;
         let exchange = async move {
             let (head, body) = connector.send(request).await?.into_parts();
-            // The spans have arrived, so an answer that cannot be read is no reason to send them
+            // The spans have arrived, so an unreadable response body must not cause them to be sent
             // again.
             let body = to_bytes(Body::new(body), ANSWER_BYTES_MAX)
                 .await
@@ -76,8 +77,8 @@ impl HttpClient for OtlpClient {
     }
 }
 
-/// Whether the receiver has taken every span. The body of an error is left out, since it may repeat
-/// a credential.
+/// Fails unless the receiver accepted every span. The error omits the body of an HTTP error
+/// response, because that body may repeat a credential.
 fn accepted(response: &Response<Bytes>) -> Result<(), String> {
     if !response.status().is_success() {
         return Err(response.status().to_string());
@@ -86,13 +87,14 @@ fn accepted(response: &Response<Bytes>) -> Result<(), String> {
     if response
         .headers()
         .get(CONTENT_TYPE)
-        .is_some_and(|kind| kind.as_bytes().starts_with(b"text/html"))
+        .is_some_and(|content_type| content_type.as_bytes().starts_with(b"text/html"))
     {
         return Err("the endpoint returned a web page, so it is not an OTLP receiver. Check `OTEL_EXPORTER_OTLP_ENDPOINT`".into());
     }
 
-    let answer = ExportTraceServiceResponse::decode(response.body().clone()).unwrap_or_default();
-    let partial = answer.partial_success.unwrap_or_default();
+    let export_response =
+        ExportTraceServiceResponse::decode(response.body().clone()).unwrap_or_default();
+    let partial = export_response.partial_success.unwrap_or_default();
     if partial.rejected_spans == 0 && partial.error_message.is_empty() {
         return Ok(());
     }

@@ -1,8 +1,10 @@
-//! Calls the URLs that users name: delivers webhooks, and fetches the keys of identity providers.
+//! Sends requests to URLs that users provide. It delivers webhooks, and fetches the public keys of
+//! identity providers.
 //!
-//! The host name is resolved once and the connection goes to a checked address, so DNS rebinding
-//! cannot bypass the check. Redirects and proxy variables are ignored. The response head decides
-//! the outcome; the body is read briefly and discarded.
+//! Private addresses are forbidden unless the operator allows them. The host name is resolved once
+//! and the connection goes to an address that was checked, so DNS rebinding cannot bypass the
+//! check. Redirects and proxy variables are ignored. A webhook's outcome depends only on the
+//! response's status and headers. Its body is read briefly and discarded.
 
 use std::net::{IpAddr, SocketAddr};
 use std::pin::Pin;
@@ -35,11 +37,11 @@ use tokio_rustls::TlsConnector;
 
 use crate::addresses::Networks;
 
-/// Bytes of an answer's body that are read.
+/// How many bytes of a response body are read before the connection is closed.
 const ANSWER_BYTES_MAX: usize = 4 * 1024;
-/// Bytes of an answer's head.
+/// The maximum size of a response's status line and headers.
 const ANSWER_HEAD_BYTES_MAX: usize = 16 * 1024;
-/// Addresses of one name that are tried.
+/// How many of a host's addresses are tried.
 const ADDRESSES_MAX: usize = 4;
 /// How long a response body is drained. A receiver that is cut off while writing may conclude that
 /// it failed.
@@ -53,7 +55,7 @@ pub struct WebhookClient {
     tls: TlsConnector,
 }
 
-/// A URL that can be called.
+/// A parsed and validated URL.
 struct Target {
     uri: Uri,
     host: String,
@@ -62,10 +64,10 @@ struct Target {
 }
 
 impl WebhookClient {
-    /// By these settings; trusts whom the machine trusts.
+    /// Creates a client that trusts the system's root certificates.
     ///
     /// # Errors
-    /// A network is malformed, or TLS cannot be set up.
+    /// Fails if a network in the settings is malformed, or if TLS cannot be set up.
     pub fn new(settings: &WebhookSettings) -> Result<Self, String> {
         let roots = tls::system_roots();
         if roots.is_empty() {
@@ -91,7 +93,8 @@ impl WebhookClient {
         is_public(address) || self.allowed.contains(address.to_canonical())
     }
 
-    /// Resolves a target. One forbidden address rejects it, since that suggests an attack.
+    /// Resolves the URL's host. Fails if even one of its addresses is forbidden, because that
+    /// suggests an attack.
     async fn addresses(&self, target: &Target) -> Result<Vec<SocketAddr>, String> {
         let found: Vec<SocketAddr> = match target.host.parse::<IpAddr>() {
             Ok(address) => vec![SocketAddr::new(address, target.port)],
@@ -111,20 +114,21 @@ impl WebhookClient {
         }
     }
 
-    /// Tries each address with a share of the timeout, so that an unresponsive one does not block
-    /// the next.
+    /// Connects to the first address that responds. The timeout is divided among the addresses, so
+    /// that an unresponsive address does not use up all of it.
     async fn reach(
         &self,
         target: &Target,
         addresses: &[SocketAddr],
-        within: Duration,
+        total_timeout: Duration,
     ) -> Result<Box<dyn Duplex>, String> {
         let mut problem = NO_ANSWER.to_owned();
-        let share = within / u32::try_from(addresses.len().max(1)).unwrap_or(u32::MAX);
+        let timeout_per_address =
+            total_timeout / u32::try_from(addresses.len().max(1)).unwrap_or(u32::MAX);
         for address in addresses {
-            match timeout(share, self.open(target, *address)).await {
+            match timeout(timeout_per_address, self.open(target, *address)).await {
                 Ok(Ok(stream)) => return Ok(stream),
-                Ok(Err(failed)) => problem = failed,
+                Ok(Err(error)) => problem = error,
                 Err(_) => problem = "cannot connect: timed out".to_owned(),
             }
         }
@@ -149,7 +153,8 @@ impl WebhookClient {
         Ok(Box::new(stream))
     }
 
-    /// The body of a 200 answer to a GET, if it has at most `bytes_max`.
+    /// Sends a GET and returns the response body. Fails unless the status is 200 and the body has
+    /// at most `bytes_max` bytes.
     pub async fn get(&self, url: &str, bytes_max: usize) -> Result<Bytes, String> {
         let fetch = async {
             let target = Target::parse(url)?;
@@ -161,13 +166,16 @@ impl WebhookClient {
             addresses.truncate(ADDRESSES_MAX);
 
             let stream = self.reach(&target, &addresses, self.timeout).await?;
-            let mut answer = exchange(stream, request.map_err(|_| "not a URL")?).await?;
-            if answer.status != StatusCode::OK {
-                return Err(format!("the server returned the status {}", answer.status));
+            let mut response = exchange(stream, request.map_err(|_| "not a URL")?).await?;
+            if response.status != StatusCode::OK {
+                return Err(format!(
+                    "the server returned the status {}",
+                    response.status
+                ));
             }
 
-            let read = axum::body::to_bytes(axum::body::Body::new(answer.body), bytes_max);
-            with_connection(read, &mut answer.connection)
+            let read = axum::body::to_bytes(axum::body::Body::new(response.body), bytes_max);
+            with_connection(read, &mut response.connection)
                 .await
                 .map_err(|error| format!("HTTP: {error}"))
         };
@@ -181,19 +189,19 @@ impl WebhookClient {
         webhook: &Webhook,
         delivery: &Delivery,
         at: Timestamp,
-        wanted: Wanted<'_>,
+        is_still_needed: Wanted<'_>,
     ) -> Result<Answer, String> {
         let target = Target::parse(&webhook.url)?;
         let request = request(&target, webhook, delivery, at)?;
         let mut addresses = self.addresses(&target).await?;
 
-        // Each further try begins at the next one: the one before may take connections and answer
-        // none.
+        // Each retry starts with a different address, because the previous address may accept
+        // connections without ever responding.
         let first = delivery.attempts as usize % addresses.len();
         addresses.rotate_left(first);
         addresses.truncate(ADDRESSES_MAX);
         let stream = self.reach(&target, &addresses, self.timeout).await?;
-        if !wanted.await {
+        if !is_still_needed.await {
             return Err(
                 "the webhook request was not sent, because the delivery is no longer needed"
                     .to_owned(),
@@ -220,7 +228,8 @@ impl Target {
             .method(method)
             .uri(path)
             .header(HOST, host)
-            // One request is all: a receiver that says no length ends its answer by hanging up.
+            // The connection is not reused, so a receiver that sends no length can end its response
+            // by closing it.
             .header(CONNECTION, "close")
             .header(USER_AGENT, concat!("muster/", env!("CARGO_PKG_VERSION")))
     }
@@ -262,8 +271,9 @@ impl Target {
             );
         }
 
-        // What the resolver of the system takes for an address though it is not written like one
-        // (127.1, 0x7f000001) is looked at once it is resolved, like any name.
+        // The system's resolver accepts unusual spellings of addresses, such as 127.1 and
+        // 0x7f000001. They are treated as host names here, and their addresses are checked after
+        // resolution.
         let host = host.to_owned();
         Ok(Self {
             uri,
@@ -298,7 +308,7 @@ fn request(
         .map_err(|_| "not a URL".to_owned())
 }
 
-/// An answer whose head has come.
+/// A response whose headers have arrived, with the connection that must be polled to read its body.
 struct Answer {
     status: StatusCode,
     headers: HeaderMap,
@@ -307,27 +317,27 @@ struct Answer {
 }
 
 impl Answer {
-    /// Reads the rest of the response's body, for at most `REST_TIMEOUT`.
+    /// Reads and discards the response body, for at most `DRAIN_TIMEOUT`.
     async fn finish(self) {
         let Self {
             mut body,
             mut connection,
             ..
         } = self;
-        let rest = async {
-            let mut read = 0;
+        let drain = async {
+            let mut bytes_read = 0;
             while let Some(Ok(frame)) = body.frame().await {
-                read += frame.data_ref().map_or(0, Bytes::len);
-                if read >= ANSWER_BYTES_MAX {
+                bytes_read += frame.data_ref().map_or(0, Bytes::len);
+                if bytes_read >= ANSWER_BYTES_MAX {
                     break;
                 }
             }
         };
-        let _cut = timeout(REST_TIMEOUT, with_connection(rest, &mut connection)).await;
+        let _ = timeout(REST_TIMEOUT, with_connection(drain, &mut connection)).await;
     }
 }
 
-/// Does something that needs a connection to go on.
+/// Runs `work` while polling the connection, which hyper requires for the work to make progress.
 async fn with_connection<T>(
     work: impl Future<Output = T>,
     connection: &mut Pin<Box<dyn Future<Output = ()> + Send>>,
@@ -343,7 +353,7 @@ async fn with_connection<T>(
     }
 }
 
-/// Sends a request and waits for the head of its answer.
+/// Sends a request and waits for the response headers.
 async fn exchange(
     stream: Box<dyn Duplex>,
     request: Request<Full<Bytes>>,
@@ -356,12 +366,12 @@ async fn exchange(
         .await
         .map_err(failed)?;
     let mut connection: Pin<Box<dyn Future<Output = ()> + Send>> = Box::pin(async move {
-        let _ended = connection.await;
+        let _ = connection.await;
     });
-    let answer = with_connection(sender.send_request(request), &mut connection)
+    let response = with_connection(sender.send_request(request), &mut connection)
         .await
         .map_err(failed)?;
-    let (head, body) = answer.into_parts();
+    let (head, body) = response.into_parts();
     Ok(Answer {
         status: head.status,
         headers: head.headers,
@@ -383,7 +393,7 @@ fn wait_ms(status: StatusCode, headers: &HeaderMap, now: Timestamp) -> Option<u6
 
     let text = headers.get(RETRY_AFTER)?.to_str().ok()?.trim();
     if !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit()) {
-        // More than fits is long.
+        // A number that overflows counts as the longest possible delay.
         return Some(
             text.parse::<u64>()
                 .unwrap_or(u64::MAX)
@@ -405,7 +415,7 @@ impl Caller for WebhookClient {
         let target = Target::parse(url)?;
         match timeout(CHECK_TIMEOUT, self.addresses(&target)).await {
             Ok(Err(problem)) if problem == REFUSED => Err(problem),
-            // A name that is not known yet may be later.
+            // A host name that does not resolve yet is accepted, because it may resolve later.
             _ => Ok(()),
         }
     }
@@ -415,17 +425,21 @@ impl Caller for WebhookClient {
         webhook: &Webhook,
         delivery: &Delivery,
         at: Timestamp,
-        wanted: Wanted<'_>,
+        is_still_needed: Wanted<'_>,
     ) -> Result<Answered, String> {
-        let sent = timeout(self.timeout, self.send(webhook, delivery, at, wanted)).await;
+        let sent = timeout(
+            self.timeout,
+            self.send(webhook, delivery, at, is_still_needed),
+        )
+        .await;
         match sent.unwrap_or_else(|_| Err(NO_ANSWER.to_owned())) {
-            Ok(answer) => {
-                let wait_ms = wait_ms(answer.status, &answer.headers, at);
+            Ok(response) => {
+                let wait_ms = wait_ms(response.status, &response.headers, at);
                 let answered = Answered {
-                    status: answer.status.as_u16(),
+                    status: response.status.as_u16(),
                     wait_ms,
                 };
-                answer.finish().await;
+                response.finish().await;
                 Ok(answered)
             }
             Err(problem) => Err(problem
@@ -437,7 +451,7 @@ impl Caller for WebhookClient {
     }
 }
 
-/// Characters of what is kept of a failure.
+/// The maximum length of a delivery's stored error message.
 const ERROR_CHARS_MAX: usize = 200;
 
 #[cfg(test)]

@@ -1,8 +1,7 @@
-//! Finds the REST requests that are administrative changes, and writes their lines to the audit
-//! log.
+//! Recognises the REST requests that make administrative changes, and writes them to the audit log.
 //!
-//! The console's forms, bulk actions and the endpoints that take an `Administrator` write their own
-//! lines.
+//! Console forms, bulk actions and the endpoints that take an `Administrator` are not handled here,
+//! because they write their own audit entries.
 
 use std::sync::Arc;
 
@@ -91,7 +90,7 @@ const CHANGES: &[(&str, &str, &str)] = &[
     ("DELETE", "/v1/peers/{peer}", "disconnect peer"),
 ];
 
-/// The names in these routes may identify a person, so they are not logged.
+/// The path parameters of these routes may identify a person, so they are not logged.
 const PERSONAL: [&str; 3] = ["/conversations/", "/external-clients/", "/peers/"];
 /// The only fields of a request's body that are logged.
 const DETAILS: [&str; 8] = [
@@ -113,11 +112,13 @@ pub(super) fn action_of(method: &Method, route: &str) -> Option<&'static str> {
     let route = route.strip_prefix("/api/v1/").unwrap_or(route);
     CHANGES
         .iter()
-        .find(|change| change.1 == route && change.0 == method.as_str())
-        .map(|change| change.2)
+        .find(|&&(change_method, change_route, _)| {
+            change_route == route && change_method == method.as_str()
+        })
+        .map(|&(_, _, action)| action)
 }
 
-/// A change whose request has not been handled yet.
+/// The audit entry of a request that has not been handled yet.
 pub(super) struct Audited {
     actor: Actor,
     change: Change,
@@ -133,8 +134,8 @@ impl Audited {
         request: &Request<Bytes>,
     ) -> Result<Box<Self>, Refusal> {
         let actor = actor_of(app, request).await?;
-        // All ids have the same form.
-        let id_in = |header: &str| {
+        // User ids and agent ids have the same format, so `AgentId` parses both.
+        let id_from_header = |header: &str| {
             request
                 .headers()
                 .get(header)?
@@ -148,8 +149,8 @@ impl Audited {
         let change = Change {
             action,
             id: last_parameter(route, request.uri().path()),
-            on_behalf_of: id_in("x-agent-id")
-                .or_else(|| id_in("x-user-id"))
+            on_behalf_of: id_from_header("x-agent-id")
+                .or_else(|| id_from_header("x-user-id"))
                 .map(|id| id.to_string()),
             details: details_of(request.body()),
             ..Change::default()
@@ -177,35 +178,36 @@ impl Audited {
 }
 
 async fn actor_of(app: &App, request: &Request<Bytes>) -> Result<Actor, Refusal> {
-    let from = request
+    let client_ip = request
         .extensions()
         .get::<Origin>()
         .ok_or(ErrorCode::Internal)?
         .address;
     let secret = presented_secret(request.headers());
-    let (role, id, credential) =
-        if let Some(caller) = request.extensions().get::<Arc<EndUserCaller>>() {
-            ("end_user", Some(caller.user.identity.app.to_string()), None)
-        } else if app.auth.is_operator(secret.as_ref(), from) {
-            ("operator", None, None)
-        } else if let Some(backend) = Box::pin(Backend::shown(app, request.headers())).await? {
-            let key = &backend.known.key;
-            ("app", Some(key.app.to_string()), Some(key.name()))
-        } else if let Some(credential) = Box::pin(app.auth.known(secret.as_ref(), from)).await? {
-            let (role, id) = match credential.owner {
-                Owner::Agent(agent) => ("agent", agent.to_string()),
-                Owner::User(user) => ("user", user.to_string()),
-            };
-            (role, Some(id), Some(credential.maker().to_string()))
-        } else {
-            ("anonymous", None, None)
+    let (role, id, credential) = if let Some(caller) =
+        request.extensions().get::<Arc<EndUserCaller>>()
+    {
+        ("end_user", Some(caller.user.identity.app.to_string()), None)
+    } else if app.auth.is_operator(secret.as_ref(), client_ip) {
+        ("operator", None, None)
+    } else if let Some(backend) = Box::pin(Backend::shown(app, request.headers())).await? {
+        let key = &backend.known.key;
+        ("app", Some(key.app.to_string()), Some(key.name()))
+    } else if let Some(credential) = Box::pin(app.auth.known(secret.as_ref(), client_ip)).await? {
+        let (role, id) = match credential.owner {
+            Owner::Agent(agent) => ("agent", agent.to_string()),
+            Owner::User(user) => ("user", user.to_string()),
         };
+        (role, Some(id), Some(credential.maker().to_string()))
+    } else {
+        ("anonymous", None, None)
+    };
 
     Ok(Actor {
         role,
         id,
         credential,
-        address: Some(from),
+        address: Some(client_ip),
     })
 }
 

@@ -1,4 +1,4 @@
-//! The doors of a node. Each adds its own routes to the table.
+//! Builds the node's route table from the routes of each API.
 
 use std::sync::Arc;
 
@@ -11,18 +11,19 @@ use crate::http::{longpoll, upgrade};
 use crate::{console, doors, hosted, mcp, rest};
 
 pub(super) fn routes(app: &Arc<App>) -> Routes {
-    let doors = [
+    let route_builders = [
         phoenix,
         rest::routes,
         doors::routes,
         hosted::routes,
         console::routes,
     ];
-    doors
-        .into_iter()
-        .fold(mcp::routes(Routes::default(), app), |routes, door| {
-            door(routes)
-        })
+
+    let mut table = mcp::routes(Routes::default(), app);
+    for add_routes in route_builders {
+        table = add_routes(table);
+    }
+    table
 }
 
 fn phoenix(mut routes: Routes) -> Routes {

@@ -1,5 +1,5 @@
-//! Authenticates an end user before the body is read, and keeps them to the routes that are for
-//! them.
+//! Authenticates end users before the request body is read, and rejects them on routes that are not
+//! meant for end users.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -21,46 +21,53 @@ struct InQuery {
     token: String,
 }
 
-/// If the request is an end user's, adds them to its extensions, counts it, and returns their
-/// tenant.
+/// If the request carries an end user's token, this authenticates the user, stores the caller in
+/// the request's extensions, and counts the request against the user's limits. Returns the tenant
+/// (whose quotas the request uses) and the request's permit.
 pub async fn admit(
     app: &App,
-    needs: &Needs,
+    options: &Needs,
     head: &mut Parts,
-    from: IpAddr,
+    client_ip: IpAddr,
 ) -> Result<Option<(Tenant, EndUserRequest)>, Refusal> {
-    if needs.credential == Credential::AppKey || needs.is_probe {
+    if options.credential == Credential::AppKey || options.is_probe {
         return Ok(None);
     }
 
     // An `EventSource` cannot set headers.
-    let may_be_in_query = needs.form == Form::EventStream
+    let may_be_in_query = options.form == Form::EventStream
         && head
             .uri
             .query()
             .is_some_and(|query| query.contains("token="));
-    let in_query = may_be_in_query
-        .then(|| read_query::<InQuery>(&head.uri).ok())
-        .flatten();
-    let shown = shown_bearer(&head.headers).or(in_query.as_ref().map(|query| query.token.as_str()));
-    let Some(token) = shown
-        .and_then(EndUserToken::parse)
-        .filter(|_| !head.headers.contains_key("x-api-key"))
-    else {
-        return Ok(None);
+    let in_query = if may_be_in_query {
+        read_query::<InQuery>(&head.uri).ok()
+    } else {
+        None
     };
 
-    let caller = Box::pin(app.end_users.authenticate(token, from)).await;
-    if needs.credential != Credential::AccountOrEndUser {
-        // The handler refuses an invalid token, unless it needs no credential.
-        return caller.map_or(Ok(None), |_| {
-            Err(Refusal::saying(ErrorCode::Forbidden, "this endpoint does not accept end users' tokens. Call the endpoint from your backend instead"))
-        });
+    let presented_token =
+        shown_bearer(&head.headers).or(in_query.as_ref().map(|query| query.token.as_str()));
+    let Some(token) = presented_token.and_then(EndUserToken::parse) else {
+        return Ok(None);
+    };
+    if head.headers.contains_key("x-api-key") {
+        return Ok(None);
+    }
+
+    let caller = Box::pin(app.end_users.authenticate(token, client_ip)).await;
+    if options.credential != Credential::AccountOrEndUser {
+        if caller.is_err() {
+            // If the route needs a credential, its handler will reject the invalid token.
+            return Ok(None);
+        }
+        let message = "this endpoint does not accept end users' tokens. Call the endpoint from your backend instead";
+        return Err(Refusal::saying(ErrorCode::Forbidden, message));
     }
 
     let caller = caller.inspect_err(|_| {
         app.auth
-            .tell(from, None, "the end user's token is not valid")
+            .tell(client_ip, None, "the end user's token is not valid")
     })?;
     let tenant = caller.principal.tenant;
     let request = app

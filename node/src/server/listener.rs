@@ -1,8 +1,9 @@
-//! Accepts connections, within the bounds of `limits`, and gives their requests to the router.
+//! Accepts connections within the configured limits, and passes their requests to the router.
 //!
-//! A connection refused for its credential gets its `limits.connects_per_ip` token back, within a
-//! second budget of the same size. Clients retrying with an old key thus do not starve others
-//! behind the same address.
+//! Each connection takes one token from its address's rate limit (`limits.connects_per_ip`). If the
+//! connection's credential is rejected, the token is refunded, up to a second budget of the same
+//! size. Clients that keep retrying with an old key therefore do not starve others behind the same
+//! address.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,66 +25,67 @@ use crate::http::incoming::SmallBodies;
 use crate::http::peer::{OpenConnection, Peer};
 use crate::http::places::Places;
 
-/// How long a full node serves a connection that may be a probe. It is short, so that others cannot
-/// keep probes out.
+/// How long a full node serves a connection that may be a health probe. The time is short, so that
+/// other clients cannot occupy the slots reserved for probes.
 const PROBE_WITHIN: Duration = Duration::from_secs(1);
 
-/// Accepts until `stop`, then lets the connections finish their requests.
+/// Accepts connections until `stop` is cancelled. Open connections then finish their requests.
 pub async fn serve(
-    front: Arc<Front>,
+    http_router: Arc<Front>,
     listener: Listener,
     tls: Option<TlsAcceptor>,
     stop: CancellationToken,
     connections: TaskTracker,
 ) {
-    let app = front.app.clone();
-    let places = Places::new(app.config.limits.connections_max);
+    let app = http_router.app.clone();
+    let slots = Places::new(app.config.limits.connections_max);
     loop {
         let (stream, address) = tokio::select! {
             () = stop.cancelled() => return,
             accepted = listener.accept() => accepted,
         };
-        let from = address.ip();
-        let counted = Some(from).filter(|from| !app.trusted_proxies.contains(from.to_canonical()));
-        let refused = counted
-            .filter(|from| !app.may_connect(*from))
-            .map(|_| "rate");
-        let place = match (
-            refused,
-            places.take(counted.filter(|from| app.is_limited(*from)).map(limit_key)),
-        ) {
-            (None, Some(place)) => Arc::new(place),
-            (reason, _) => {
-                count_refusal(&app, reason.unwrap_or("full"));
+        let remote_ip = address.ip();
+
+        // A trusted proxy carries many clients, so per-address limits do not apply to it.
+        let is_proxy = app.trusted_proxies.contains(remote_ip.to_canonical());
+        let charged_address = if is_proxy { None } else { Some(remote_ip) };
+        let is_over_rate = charged_address.is_some_and(|ip| !app.may_connect(ip));
+        let limited_address = charged_address
+            .filter(|ip| app.is_limited(*ip))
+            .map(limit_key);
+        let slot = match slots.take(limited_address) {
+            Some(slot) if !is_over_rate => Arc::new(slot),
+            _ => {
+                count_refusal(&app, if is_over_rate { "rate" } else { "full" });
                 continue;
             }
         };
 
-        let is_spare = place.is_spare;
-        let open = Arc::new(OpenConnection::new(app.clone(), counted));
-        let cut = Arc::new(ConnectionAbort::new(
+        let is_probe_only = slot.is_spare;
+        let open_guard = Arc::new(OpenConnection::new(app.clone(), charged_address));
+        let abort = Arc::new(ConnectionAbort::new(
             app.core.metrics.readers_stalled.clone(),
         ));
         let peer = Peer {
-            address: from,
-            place,
-            open,
-            cut: cut.clone(),
+            address: remote_ip,
+            place: slot,
+            open: open_guard,
+            cut: abort.clone(),
             small_bodies: SmallBodies::default(),
         };
 
         let handler = Arc::new(Accepted {
-            front: front.clone(),
+            front: http_router.clone(),
             peer,
         });
         let mut serving = Connection {
             handler,
-            cut,
+            cut: abort,
             stop: stop.clone(),
         }
         .serve(stream, tls.clone());
 
-        if is_spare {
+        if is_probe_only {
             count_refusal(&app, "full");
             serving = Box::pin(async {
                 tokio::time::timeout(PROBE_WITHIN, serving)
@@ -116,13 +118,13 @@ impl Handler for Accepted {
     fn answer(
         self: Arc<Self>,
         request: Request<Incoming>,
-        cut: Arc<ConnectionAbort>,
+        abort: Arc<ConnectionAbort>,
     ) -> ResponseFuture {
         router::serve(
             self.front.clone(),
             request,
             Peer {
-                cut,
+                cut: abort,
                 ..self.peer.clone()
             },
         )

@@ -1,11 +1,11 @@
-//! Removes trailing slashes from paths, and the doubled ones that come from a base URL ending in a
-//! slash.
+//! Normalizes request paths. It removes trailing slashes, and the doubled slashes that result from
+//! a base URL that ends in a slash.
 
 use http::Uri;
 use http::uri::PathAndQuery;
 
-/// Slashes matter in hosted agents' paths, which their code parses, and in namespaces: `room/` is
-/// not `room`.
+/// Whether the path must be left as it is. Hosted agents parse their own paths, and the namespace
+/// `room/` differs from the namespace `room`.
 fn means_its_slashes(path: &str) -> bool {
     let prefix = path
         .strip_prefix("/api/v1/apps/")
@@ -16,30 +16,30 @@ fn means_its_slashes(path: &str) -> bool {
 /// Removes extra slashes, so that `/api/v1/tasks/` and `/socket//websocket` match their routes.
 pub(super) fn tidy(uri: &mut Uri) {
     let path = uri.path();
-    let is_tidy = path.len() == 1 || !(path.ends_with('/') || path.contains("//"));
-    if is_tidy || !path.starts_with('/') || means_its_slashes(path) {
+    let is_normalized = path.len() == 1 || !(path.ends_with('/') || path.contains("//"));
+    if is_normalized || !path.starts_with('/') || means_its_slashes(path) {
         return;
     }
 
-    let mut tidied = String::with_capacity(path.len());
+    let mut normalized = String::with_capacity(path.len());
     for part in path.split('/').filter(|part| !part.is_empty()) {
-        tidied.push('/');
-        tidied.push_str(part);
+        normalized.push('/');
+        normalized.push_str(part);
     }
 
-    if tidied.is_empty() {
-        tidied.push('/');
+    if normalized.is_empty() {
+        normalized.push('/');
     }
     if let Some(query) = uri.query() {
-        tidied.push('?');
-        tidied.push_str(query);
+        normalized.push('?');
+        normalized.push_str(query);
     }
 
     let mut parts = uri.clone().into_parts();
     // Removing slashes keeps a path valid.
-    parts.path_and_query = PathAndQuery::try_from(tidied).ok();
-    if let Ok(tidied) = Uri::from_parts(parts) {
-        *uri = tidied;
+    parts.path_and_query = PathAndQuery::try_from(normalized).ok();
+    if let Ok(normalized) = Uri::from_parts(parts) {
+        *uri = normalized;
     }
 }
 

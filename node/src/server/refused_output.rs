@@ -1,5 +1,5 @@
-//! Notes on a task why its worker's output was refused, also when no handler got to see the
-//! request.
+//! Records on a task why its worker's output was rejected, so that the task's client can see the
+//! cause. This runs in the router, because some requests are rejected before they reach a handler.
 
 use std::net::IpAddr;
 
@@ -14,7 +14,7 @@ use crate::http::needs;
 
 /// A request that may carry a task's output.
 pub struct Output {
-    /// `None` where the path does not name it: for MCP, hirings and handoffs.
+    /// `None` if the path has no task id, as for MCP, hirings and handoffs.
     task: Option<TaskId>,
     secret: Secret,
     agent: Option<String>,
@@ -23,13 +23,13 @@ pub struct Output {
 
 impl Output {
     pub fn of(
-        whose: needs::Output,
+        target: needs::Output,
         headers: &HeaderMap,
-        task: Option<TaskId>,
-        from: IpAddr,
+        task_id: Option<TaskId>,
+        client_ip: IpAddr,
     ) -> Option<Box<Self>> {
-        let task = match whose {
-            needs::Output::OfTask => Some(task?),
+        let task_id = match target {
+            needs::Output::OfTask => Some(task_id?),
             needs::Output::OfAnyClaim => None,
         };
         let agent = headers
@@ -38,16 +38,18 @@ impl Output {
             .map(str::to_owned);
 
         Some(Box::new(Self {
-            task,
+            task: task_id,
             secret: presented_secret(headers)?,
             agent,
-            from,
+            from: client_ip,
         }))
     }
 
     pub async fn note_refusal(&self, app: &App, refusal: &Refusal) {
-        let is_unread = refusal.code == ErrorCode::PayloadTooLarge;
-        if !refusal.is_of_content() || self.task.is_none() && !is_unread {
+        // Without a task id, the error is recorded on all of the worker's claimed tasks. That is
+        // done only for an oversized body, which no handler has read.
+        let is_too_large = refusal.code == ErrorCode::PayloadTooLarge;
+        if !refusal.is_of_content() || (self.task.is_none() && !is_too_large) {
             return;
         }
 
@@ -61,7 +63,7 @@ impl Output {
 
         let queues = &app.core.queues;
         match self.task {
-            Some(task) => queues.calls.note_refusal(&principal, task, refusal),
+            Some(task_id) => queues.calls.note_refusal(&principal, task_id, refusal),
             None => queues.calls.note_refusal_on_all(&principal, refusal).await,
         }
     }

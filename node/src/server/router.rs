@@ -1,5 +1,9 @@
-//! Finds the route of each request and gives it what it needs. Adds what all responses share:
-//! request id, envelope, CORS headers and metrics.
+//! Routes each request, and applies the options of its route: body limits, admission, idempotency
+//! and error format. It also adds what all responses share: the request id, the REST envelope, CORS
+//! headers and metrics.
+//!
+//! Admission means taking permits from pools that are divided among tenants. A tenant is one user,
+//! or one IP address for anonymous clients.
 
 use std::borrow::Cow;
 use std::net::IpAddr;
@@ -51,6 +55,7 @@ use crate::rest::realtime::answer::{OwnForm, in_its_form};
 use crate::rest::streams::events;
 use crate::{hosted, rest};
 
+/// The entry point for all HTTP requests of a running node.
 pub struct Front {
     pub app: Arc<App>,
     router: Router,
@@ -73,14 +78,15 @@ impl Front {
             router, by_path, ..
         } = doors::routes(&app);
 
-        // Bodies were read within their route's limit.
+        // axum's own body limit is disabled, because each body has already been read within its
+        // route's limit.
         let router = router
             .with_state(app.clone())
             .layer(DefaultBodyLimit::disable());
         let mut routes = matchit::Router::new();
-        by_path
-            .into_iter()
-            .try_for_each(|(path, route)| routes.insert(path, route))?;
+        for (path, route) in by_path {
+            routes.insert(path, route)?;
+        }
 
         // The table lasts as long as the process, so handlers and metrics can borrow from it.
         Ok(Arc::new(Self {
@@ -90,7 +96,8 @@ impl Front {
         }))
     }
 
-    /// A path's route, and its `{id}` for routes that know it to be a task's.
+    /// Returns the route of a path, and the path's `{id}` parameter parsed as a task id. Only
+    /// routes whose `{id}` names a task use the id.
     fn find(&self, path: &str) -> (&'static Route, Option<TaskId>) {
         let Ok(found) = self.routes.at(path) else {
             return (&NO_ROUTE, None);
@@ -102,27 +109,28 @@ impl Front {
     }
 
     async fn handle(&self, route: &Route, mut request: Request<Bytes>) -> Response<Body> {
-        let sent = RawRequest::of(&request);
-        let unread = IgnoredFields::default();
+        let raw_request = RawRequest::of(&request);
+        let ignored_fields = IgnoredFields::default();
         let is_get = request.method() == Method::GET;
-        request.extensions_mut().insert(unread.clone());
-        let mut audited = None;
+        request.extensions_mut().insert(ignored_fields.clone());
+
+        let mut audit_entry = None;
         if let Some(action) = action_of(request.method(), &route.name) {
             match Box::pin(Audited::begin(&self.app, action, &route.name, &request)).await {
-                Ok(begun) => audited = Some(begun),
+                Ok(entry) => audit_entry = Some(entry),
                 Err(refusal) => return Answer::refused(refusal).into_response(),
             }
         }
 
         let Ok(mut response) = self.router.clone().oneshot(request.map(Body::from)).await;
-        if let Some(audited) = &mut audited {
-            audited.finish(&response);
+        if let Some(audit_entry) = &mut audit_entry {
+            audit_entry.finish(&response);
         }
 
-        if let Some(answer) = response.extensions_mut().get_mut::<Answer>() {
-            answer.compare(&sent, &unread);
+        if let Some(api_response) = response.extensions_mut().get_mut::<Answer>() {
+            api_response.compare(&raw_request, &ignored_fields);
             if is_get {
-                answer.filter(&sent, |name| {
+                api_response.filter(&raw_request, |name| {
                     RECORD_FIELDS
                         .get(&*route.name)
                         .is_some_and(|fields| fields.contains(name))
@@ -134,12 +142,12 @@ impl Front {
     }
 }
 
-pub fn serve(front: Arc<Front>, request: Request<Incoming>, peer: Peer) -> ResponseFuture {
-    Box::pin(with_request_id(front, request, peer).map(Ok))
+pub fn serve(http_router: Arc<Front>, request: Request<Incoming>, peer: Peer) -> ResponseFuture {
+    Box::pin(with_request_id(http_router, request, peer).map(Ok))
 }
 
 async fn with_request_id(
-    front: Arc<Front>,
+    http_router: Arc<Front>,
     mut request: Request<Incoming>,
     peer: Peer,
 ) -> Response<Body> {
@@ -148,45 +156,56 @@ async fn with_request_id(
         *request.uri_mut() = uri;
     }
 
-    let id: RequestId = front.app.core.environment.random();
+    let id: RequestId = http_router.app.core.environment.random();
     let request_id = hex(&id);
     let trace = request
         .headers()
         .get("traceparent")
         .and_then(|value| TraceParent::parse(value.to_str().ok()?));
     let mut response = Span::Request(id, trace)
-        .instrument(dispatch(&front, request, peer, &request_id))
+        .instrument(dispatch(&http_router, request, peer, &request_id))
         .await;
     if let Ok(value) = HeaderValue::try_from(request_id) {
-        // Hosted code may have set this header itself.
+        // The code of a hosted agent may have set this header itself.
         response.headers_mut().entry(REQUEST_ID).or_insert(value);
     }
     response
 }
 
 async fn dispatch(
-    front: &Arc<Front>,
+    http_router: &Arc<Front>,
     request: Request<Incoming>,
     peer: Peer,
     request_id: &str,
 ) -> Response<Body> {
-    let app = &front.app;
+    let app = &http_router.app;
     let started_ms = app.core.environment.monotonic_ms();
-    let (route @ Route { name, needs, raw }, task) = front.find(request.uri().path());
+    let (route, task_id) = http_router.find(request.uri().path());
+    let Route {
+        name,
+        needs: options,
+        raw: raw_handler,
+    } = route;
     let method = method_label(request.method());
     let request_origin = request.headers().get(ORIGIN).cloned();
 
-    // A balancer must not send lines again, since some may have been accepted.
-    let has_lines = needs.body == BodyLimit::PerLine;
-    let draining_status = draining_status(request.headers()).filter(|_| !has_lines);
-    let may_be_unread = has_lines
-        || matches!(needs.body, BodyLimit::Raw | BodyLimit::WithFiles)
-            && !incoming::is_small(request.body());
-    let open = peer.open.clone();
-    let waits = needs.duration_of(request.uri()) == needs::Duration::Long;
-    let mut response = if peer.place.is_spare && !needs.is_probe {
+    // A load balancer must not resend a streamed body of lines, because some lines may have been
+    // accepted.
+    let has_lines = options.body == BodyLimit::PerLine;
+    let draining_status = if has_lines {
+        None
+    } else {
+        draining_status(request.headers())
+    };
+    let has_large_raw_body = matches!(options.body, BodyLimit::Raw | BodyLimit::WithFiles)
+        && !incoming::is_small(request.body());
+    let body_may_be_unread = has_lines || has_large_raw_body;
+    let open_guard = peer.open.clone();
+    let is_long_request = options.duration_of(request.uri()) == needs::Duration::Long;
+
+    let mut response = if peer.place.is_spare && !options.is_probe {
         full(app, request_id)
-    } else if needs.cors && is_preflight(&request) {
+    } else if options.cors && is_preflight(&request) {
         let methods = HeaderValue::from_static("GET, POST, PUT, PATCH, DELETE, OPTIONS");
         let mut response = preflight(request.headers(), StatusCode::NO_CONTENT, methods);
         if hosted::serves(request.uri().path()) {
@@ -197,19 +216,27 @@ async fn dispatch(
             );
         }
         response
-    } else if let Some(handler) = raw {
+    } else if let Some(handler) = raw_handler {
         handler(app.clone(), request, peer).await
     } else {
-        Box::pin(answer(front, route, request, peer, task, request_id)).await
+        Box::pin(answer(
+            http_router,
+            route,
+            request,
+            peer,
+            task_id,
+            request_id,
+        ))
+        .await
     };
 
     if response.status() == StatusCode::UNAUTHORIZED
         || response.extensions().get::<CredentialRejected>().is_some()
     {
-        open.refund_connection();
+        open_guard.refund_connection();
     }
 
-    if may_be_unread && !response.status().is_success() {
+    if body_may_be_unread && !response.status().is_success() {
         response = incoming::closing(response);
     }
 
@@ -218,13 +245,15 @@ async fn dispatch(
         request_origin.as_ref(),
         response.headers_mut(),
     );
+
     let status = response.status().as_u16();
     match response
         .extensions()
         .get::<Refusal>()
         .map(|refusal| refusal.code)
     {
-        // The cause may have been logged for a whole batch, without this request's id.
+        // The cause may have been logged once for a whole database transaction, without this
+        // request's id.
         Some(ErrorCode::Internal | ErrorCode::StoreUnavailable) => {
             tracing::info!(method, route = %name, status, "failed")
         }
@@ -240,8 +269,9 @@ async fn dispatch(
         })
         .inc();
 
-    if !waits && response.extensions().get::<Waited>().is_none() {
-        // Polls are excluded: their duration is idle time, not latency.
+    if !is_long_request && response.extensions().get::<Waited>().is_none() {
+        // Requests that wait on purpose are excluded, because their duration is idle time, not
+        // latency.
         let took_ms = app
             .core
             .environment
@@ -252,7 +282,8 @@ async fn dispatch(
             .observe(Duration::from_millis(took_ms).as_secs_f64());
     }
 
-    if let Some(status) = draining_status.filter(|_| app.core.is_draining())
+    if let Some(status) = draining_status
+        && app.core.is_draining()
         && response.status() == StatusCode::SERVICE_UNAVAILABLE
         && response.extensions().get::<hosted::MayHaveRun>().is_none()
     {
@@ -262,7 +293,7 @@ async fn dispatch(
     response
 }
 
-/// The answer on a connection that was accepted only in case it is a probe.
+/// The response on a connection that a full node accepted only because it might be a health probe.
 fn full(app: &App, request_id: &str) -> Response<Body> {
     let message = "the node cannot accept more connections, because it has reached its limit of open files. Run \
         `muster doctor` for advice";
@@ -270,14 +301,15 @@ fn full(app: &App, request_id: &str) -> Response<Body> {
     incoming::closing(Answer::refused(refusal).render(request_id, app.core.environment.now()))
 }
 
-/// The status a load balancer wants from a draining node instead of 503, so that it retries
-/// elsewhere. A store outage stays 503: it affects all nodes, and retries only add load.
+/// Returns the status that a load balancer asks a draining node to send instead of 503, so that it
+/// retries on another node. A store outage stays 503, because it affects all nodes and retries
+/// would only add load.
 fn draining_status(headers: &HeaderMap) -> Option<StatusCode> {
     let status = StatusCode::from_bytes(headers.get("x-draining-status")?.as_bytes()).ok()?;
     Some(status).filter(StatusCode::is_server_error)
 }
 
-/// Nonstandard methods get no label of their own, which bounds cardinality.
+/// Nonstandard methods share one label, which keeps the number of metric series bounded.
 fn method_label(method: &Method) -> &'static str {
     let known = ["GET", "POST", "PUT", "DELETE", "OPTIONS", "HEAD", "PATCH"];
     known
@@ -286,45 +318,55 @@ fn method_label(method: &Method) -> &'static str {
         .unwrap_or("other")
 }
 
+/// Handles a request to any route that has no raw handler.
 async fn answer(
-    front: &Arc<Front>,
+    http_router: &Arc<Front>,
     route: &'static Route,
     request: Request<Incoming>,
     peer: Peer,
-    task: Option<TaskId>,
+    task_id: Option<TaskId>,
     request_id: &str,
 ) -> Response<Body> {
-    let app = &front.app;
-    let needs = &route.needs;
-    let opens_stream = needs.opens_event_stream(request.method(), request.headers());
+    let app = &http_router.app;
+    let options = &route.needs;
+    let opens_stream = options.opens_event_stream(request.method(), request.headers());
     let is_resuming = opens_stream && events::is_resuming(request.uri(), request.headers());
-    let shortcut = needs
-        .shortcut
-        .filter(|_| request.method() == Method::POST && request.uri().query().is_none());
+    let is_plain_post = request.method() == Method::POST && request.uri().query().is_none();
+    let fast_path = if is_plain_post {
+        options.shortcut
+    } else {
+        None
+    };
     let address = client_address(peer.address, request.headers(), &app.trusted_proxies);
-    let output = needs
+    let output_request = options
         .output
-        .and_then(|output| Output::of(output, request.headers(), task, address));
-    let render = |answer: Answer| answer.render(request_id, app.core.environment.now());
-    let mut response = match prepare(app, needs, request, &peer, address).await {
+        .and_then(|target| Output::of(target, request.headers(), task_id, address));
+    let render = |api_response: Answer| api_response.render(request_id, app.core.environment.now());
+
+    let mut response = match prepare(app, options, request, &peer, address).await {
         Err(refusal) => incoming::closing(render(Answer::refused(refusal))),
-        Ok((request, origin, mut admitted)) => {
-            let of_end_user = admitted.of_end_user.take();
-            let allowance = origin.allowance.clone();
-            let handled = match shortcut.zip(task) {
-                Some((shortcut, task)) => contained(shortcut(app, &request, &origin, task))
+        Ok((request, origin, mut permits)) => {
+            let end_user_permit = permits.of_end_user.take();
+            let rate_limit_status = origin.allowance.clone();
+            let handled = match fast_path.zip(task_id) {
+                Some((fast_path, task_id)) => contained(fast_path(app, &request, &origin, task_id))
                     .await
                     .map(render),
                 None => {
                     Box::pin(in_a_task(
-                        front, route, request, origin, admitted, request_id,
+                        http_router,
+                        route,
+                        request,
+                        origin,
+                        permits,
+                        request_id,
                     ))
                     .await
                 }
             };
 
             let mut response = handled.unwrap_or_else(|refusal| render(Answer::refused(refusal)));
-            if let Some((limit, remaining)) = allowance.get() {
+            if let Some((limit, remaining)) = rate_limit_status.get() {
                 response
                     .headers_mut()
                     .insert(RATE_LIMIT, HeaderValue::from(*limit));
@@ -333,18 +375,21 @@ async fn answer(
                     .insert(RATE_REMAINING, HeaderValue::from(*remaining));
             }
 
-            of_end_user
-                .into_iter()
-                .fold(response, |response, request| request.attach(response))
+            match end_user_permit {
+                Some(permit) => permit.attach(response),
+                None => response,
+            }
         }
     };
 
-    if let Some((output, refusal)) = output.zip(response.extensions().get::<Refusal>()) {
-        Box::pin(output.note_refusal(app, refusal)).await;
+    if let Some((output_request, refusal)) =
+        output_request.zip(response.extensions().get::<Refusal>())
+    {
+        Box::pin(output_request.note_refusal(app, refusal)).await;
     }
 
-    if let Some((refused, refusal)) = needs.refused.zip(response.extensions().get()) {
-        let (head, body) = refused(refusal).into_parts();
+    if let Some((render_error, refusal)) = options.refused.zip(response.extensions().get()) {
+        let (head, body) = render_error(refusal).into_parts();
         *response.status_mut() = head.status;
         response.headers_mut().extend(head.headers);
         *response.body_mut() = body;
@@ -354,7 +399,7 @@ async fn answer(
         events::refusal_as_event(app, &mut response, is_resuming);
     }
 
-    if needs.form == Form::Realtime {
+    if options.form == Form::Realtime {
         in_its_form(response)
     } else {
         response
@@ -365,10 +410,10 @@ const RATE_LIMIT: HeaderName = HeaderName::from_static("x-ratelimit-limit");
 const RATE_REMAINING: HeaderName = HeaderName::from_static("x-ratelimit-remaining");
 const REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
 
-/// Runs a request's handler in a task of its own, so that a disconnect cannot cancel it between
+/// Runs a request's handler in its own tokio task, so that a disconnect cannot cancel it between
 /// storing a change and sending its notifications.
 async fn in_a_task(
-    front: &Arc<Front>,
+    http_router: &Arc<Front>,
     route: &'static Route,
     mut request: Request<Bytes>,
     origin: Origin,
@@ -380,11 +425,15 @@ async fn in_a_task(
     }: Admitted,
     request_id: &str,
 ) -> Result<Response<Body>, Refusal> {
-    let admission = &front.app.admission;
-    let written_bytes = Some(request.body().len()).filter(|_| !request.method().is_safe());
-    let now_ms = front.app.core.environment.monotonic_ms();
-    let needs = &route.needs;
-    let permit = if needs.duration_of(request.uri()) == needs::Duration::Short {
+    let admission = &http_router.app.admission;
+    let written_bytes = if request.method().is_safe() {
+        None
+    } else {
+        Some(request.body().len())
+    };
+    let now_ms = http_router.app.core.environment.monotonic_ms();
+    let options = &route.needs;
+    let permit = if options.duration_of(request.uri()) == needs::Duration::Short {
         Some(
             admission
                 .store_permit(tenant, written_bytes, now_ms)
@@ -394,20 +443,21 @@ async fn in_a_task(
         None
     };
 
-    let hung_up = HungUp::default();
-    request.extensions_mut().insert(hung_up.clone());
+    let disconnected = HungUp::default();
+    request.extensions_mut().insert(disconnected.clone());
     request.extensions_mut().insert(origin);
-    request.extensions_mut().insert(*needs);
+    request.extensions_mut().insert(*options);
 
-    // These are released when the handler finishes, not when the response has been read.
+    // These permits are released when the handler finishes, not when the response has been read.
     request.extensions_mut().insert(Arc::new((in_flight, body)));
-    let _until_answered = hung_up.0.drop_guard();
-    let handler = front.clone();
+    let _cancel_on_drop = disconnected.0.drop_guard();
+
+    let handler = http_router.clone();
     let id = request_id.to_owned();
     let handling = async move {
         let app = &handler.app;
         let run = async |request| match Box::pin(contained(handler.handle(route, request))).await {
-            Ok(response) => in_envelope(app, response, &id, needs.form),
+            Ok(response) => in_envelope(app, response, &id, options.form),
             Err(refusal) => Answer::refused(refusal).render(&id, app.core.environment.now()),
         };
         (
@@ -416,17 +466,18 @@ async fn in_a_task(
         )
     };
 
-    let handled = front
+    let handled = http_router
         .app
         .handlers
         .spawn(Span::current().instrument(handling));
 
-    // The permit is kept until the answer is counted, which bounds the answers that wait for that.
+    // The store permit is held until memory has been reserved for the response. This limits how
+    // many responses can be waiting for memory.
     let (response, _permit) = handled.await.map_err(|_panicked| ErrorCode::Internal)?;
     Ok(admission.answer(tenant, response).await)
 }
 
-/// What a request holds of its tenant's shares.
+/// The permits that a request holds from its tenant's quotas.
 struct Admitted {
     tenant: Tenant,
     request: Share<Tenant>,
@@ -434,11 +485,11 @@ struct Admitted {
     of_end_user: Option<EndUserRequest>,
 }
 
-/// Reads the body, within its size and time limits, before any handler runs. Lines of chunks and
-/// files are left to theirs.
+/// Finds the request's tenant, reads the body within its size and time limits, and takes the
+/// request's permits. Streamed lines and files are left for the handler to read.
 async fn prepare(
     app: &Arc<App>,
-    needs: &Needs,
+    options: &Needs,
     request: Request<Incoming>,
     peer: &Peer,
     address: IpAddr,
@@ -448,40 +499,49 @@ async fn prepare(
         return Err(ErrorCode::MalformedRequest.into());
     }
 
-    let (tenant, of_end_user) = end_users::admit(app, needs, &mut head, address)
+    let (tenant, end_user_permit) = end_users::admit(app, options, &mut head, address)
         .await?
         .unzip();
     let tenant = match tenant {
         Some(tenant) => tenant,
-        None => tenants::of_request(app, needs, &head, address, !incoming::is_small(&body)).await,
+        None => tenants::of_request(app, options, &head, address, !incoming::is_small(&body)).await,
     };
 
-    let (body, share) = if needs.body == BodyLimit::PerLine && !claims_packing(&head.headers) {
-        head.extensions.insert(Handover::new(body));
-        (Bytes::new(), None)
-    } else if is_left_to_handler(app, needs, &head, &body) {
-        head.extensions
-            .insert(RawBody::new(body, app.core.environment.clone()));
-        (Bytes::new(), None)
-    } else if needs.body == BodyLimit::AsSent {
-        Box::pin(incoming::read_as_sent(
-            app,
-            body,
-            &peer.small_bodies,
-            tenant,
-        ))
-        .await?
-    } else {
-        incoming::read(app, &mut head, body, &peer.small_bodies, tenant, needs.body).await?
-    };
+    let (body, body_permit) =
+        if options.body == BodyLimit::PerLine && !claims_packing(&head.headers) {
+            head.extensions.insert(Handover::new(body));
+            (Bytes::new(), None)
+        } else if is_left_to_handler(app, options, &head, &body) {
+            head.extensions
+                .insert(RawBody::new(body, app.core.environment.clone()));
+            (Bytes::new(), None)
+        } else if options.body == BodyLimit::AsSent {
+            Box::pin(incoming::read_as_sent(
+                app,
+                body,
+                &peer.small_bodies,
+                tenant,
+            ))
+            .await?
+        } else {
+            incoming::read(
+                app,
+                &mut head,
+                body,
+                &peer.small_bodies,
+                tenant,
+                options.body,
+            )
+            .await?
+        };
 
-    // After the body, so that slow senders hold none.
+    // This permit is taken after the body has been read, so that slow uploads do not hold one.
     let request = app.admission.requests.take(tenant, 1).await?;
-    let admitted = Admitted {
+    let permits = Admitted {
         tenant,
         request,
-        body: share,
-        of_end_user,
+        body: body_permit,
+        of_end_user: end_user_permit,
     };
 
     let is_proxied = app.trusted_proxies.contains(peer.address.to_canonical());
@@ -491,18 +551,19 @@ async fn prepare(
         allowance: Arc::default(),
         cut: peer.cut.clone(),
     };
-    Ok((Request::from_parts(head, body), origin, admitted))
+    Ok((Request::from_parts(head, body), origin, permits))
 }
 
 fn is_left_to_handler(
     app: &App,
-    needs: &Needs,
+    options: &Needs,
     head: &http::request::Parts,
     body: &Incoming,
 ) -> bool {
     let is_too_large = body.size_hint().lower() > app.config.limits.http_body_bytes_max as u64;
-    needs.body == BodyLimit::Raw
-        || needs.body == BodyLimit::WithFiles && is_too_large && !claims_packing(&head.headers)
+    let has_large_files =
+        options.body == BodyLimit::WithFiles && is_too_large && !claims_packing(&head.headers);
+    options.body == BodyLimit::Raw || has_large_files
 }
 
 /// HTTP/1.1 requires exactly one `Host` header.
@@ -515,15 +576,15 @@ fn in_envelope(
     app: &App,
     mut response: Response<Body>,
     request_id: &str,
-    form: Form,
+    error_format: Form,
 ) -> Response<Body> {
     let now = app.core.environment.now();
-    if let Some(answer) = response.extensions_mut().remove::<Answer>() {
-        return answer.render(request_id, now);
+    if let Some(api_response) = response.extensions_mut().remove::<Answer>() {
+        return api_response.render(request_id, now);
     }
 
     let code = match response.status() {
-        _ if form == Form::Own || response.extensions().get::<OwnForm>().is_some() => {
+        _ if error_format == Form::Own || response.extensions().get::<OwnForm>().is_some() => {
             return response;
         }
         StatusCode::NOT_FOUND => ErrorCode::RouteNotFound,

@@ -1,8 +1,8 @@
 //! Serves HTTP while the store is being opened or migrated.
 //!
-//! The node listens first because some clients treat a refused connection or a 503 as final.
-//! Liveness and startup probes are answered, so that the node is not restarted; other requests wait
-//! until it is ready.
+//! The node listens before it is ready, because some clients treat a refused connection or a 503 as
+//! final. Liveness and startup probes get a response, so that the node is not restarted. Other
+//! requests wait until the node is ready.
 
 use std::net::IpAddr;
 use std::sync::{Arc, OnceLock};
@@ -51,7 +51,8 @@ struct StartupState {
     stop: CancellationToken,
 }
 
-/// Connection details that the router needs once the node is ready.
+/// A connection that was accepted during startup. Its requests go to the router once the node is
+/// ready.
 struct Caller {
     startup: StartupState,
     address: IpAddr,
@@ -71,12 +72,12 @@ impl StartupListener {
         stop: CancellationToken,
         connections: TaskTracker,
     ) -> Self {
-        let (opened, front) = watch::channel(None);
+        let (router_sender, http_router) = watch::channel(None);
         let limits = Arc::new(limits.clone());
         let environment = Arc::new(environment.clone());
         let tls = tls.as_ref().map(over_http1_alone);
         let startup = StartupState {
-            front,
+            front: http_router,
             tls,
             limits,
             environment,
@@ -84,44 +85,44 @@ impl StartupListener {
         };
 
         Self {
-            opened,
+            opened: router_sender,
             accepting: runtime::spawn(accept(socket, startup, connections)),
         }
     }
 
     /// Releases waiting requests and returns the listener. Fails if the accept task panicked.
-    pub async fn open(self, front: Arc<Front>) -> Result<Listener, tokio::task::JoinError> {
-        self.opened.send_replace(Some(front));
+    pub async fn open(self, http_router: Arc<Front>) -> Result<Listener, tokio::task::JoinError> {
+        self.opened.send_replace(Some(http_router));
         self.accepting.await
     }
 }
 
 async fn accept(socket: Listener, startup: StartupState, connections: TaskTracker) -> Listener {
-    let places = Places::new(startup.limits.connections_max);
-    let mut opened = startup.front.clone();
+    let slots = Places::new(startup.limits.connections_max);
+    let mut router_receiver = startup.front.clone();
     loop {
         let (stream, address) = tokio::select! {
             biased;
             // Also resolves if the sender is dropped because startup failed.
-            _ = opened.changed() => return socket,
+            _ = router_receiver.changed() => return socket,
             accepted = socket.accept() => accepted,
         };
 
-        let Some(place) = places.take(None) else {
+        let Some(slot) = slots.take(None) else {
             continue;
         };
 
         let handler = Arc::new(Caller {
             startup: startup.clone(),
             address: address.ip(),
-            place: Arc::new(place),
+            place: Arc::new(slot),
             open: OnceLock::new(),
         });
 
-        let cut = Arc::new(ConnectionAbort::new(Counter::default()));
+        let abort = Arc::new(ConnectionAbort::new(Counter::default()));
         let connection = Connection {
             handler,
-            cut,
+            cut: abort,
             stop: startup.stop.clone(),
         };
         connections.spawn(connection.serve(stream, startup.tls.clone()));
@@ -136,45 +137,45 @@ impl Handler for Caller {
     fn answer(
         self: Arc<Self>,
         request: Request<Incoming>,
-        cut: Arc<ConnectionAbort>,
+        abort: Arc<ConnectionAbort>,
     ) -> ResponseFuture {
         Box::pin(async move {
             let StartupState {
-                front,
+                front: http_router,
                 limits,
                 environment,
                 ..
             } = &self.startup;
-            let mut front = front.clone();
-            let is_open = front.borrow().is_some();
-            if !is_open && let Some(answer) = of_probe(request.uri().path()) {
+            let mut http_router = http_router.clone();
+            let is_ready = http_router.borrow().is_some();
+            if !is_ready && let Some(answer) = of_probe(request.uri().path()) {
                 return Ok(answer.render(&hex(&environment.random::<12>()), environment.now()));
             }
 
             let timeout = Duration::from_millis(limits.store_call_timeout_ms);
-            let opened = match tokio::time::timeout(timeout, front.wait_for(Option::is_some)).await
-            {
-                Ok(Ok(front)) => front.clone(),
-                _ => None,
-            };
+            let ready_router =
+                match tokio::time::timeout(timeout, http_router.wait_for(Option::is_some)).await {
+                    Ok(Ok(http_router)) => http_router.clone(),
+                    _ => None,
+                };
 
-            // Startup failed, or took too long.
-            let front = opened.ok_or(Unanswered)?;
-            let open = self
+            // There is no router if startup failed or took too long.
+            let http_router = ready_router.ok_or(Unanswered)?;
+            let open_guard = self
                 .open
-                .get_or_init(|| Arc::new(OpenConnection::new(front.app.clone(), None)))
+                .get_or_init(|| Arc::new(OpenConnection::new(http_router.app.clone(), None)))
                 .clone();
 
             let address = self.address;
-            let place = self.place.clone();
+            let slot = self.place.clone();
             let peer = Peer {
                 address,
-                place,
-                open,
-                cut,
+                place: slot,
+                open: open_guard,
+                cut: abort,
                 small_bodies: SmallBodies::default(),
             };
-            router::serve(front, request, peer).await
+            router::serve(http_router, request, peer).await
         })
     }
 }

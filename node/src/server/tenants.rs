@@ -1,5 +1,5 @@
-//! Finds whose share a request counts against, before its body is read and its handler
-//! authenticates it.
+//! Finds the tenant of a request: the user or address whose quotas the request counts against. This
+//! happens before the body is read, and before the handler authenticates the request.
 
 use std::net::IpAddr;
 
@@ -11,28 +11,28 @@ use crate::http::credentials::presented_secret;
 use crate::http::needs::{Credential, Needs};
 use crate::rest::realtime::caller::Backend;
 
-/// A credential that this node has not seen counts as its address, unless the request `is_large`
-/// and so worth a lookup.
+/// Returns the request's tenant. If this node has not cached the credential, the request counts
+/// against its IP address. Only a large request is worth a lookup in the store.
 pub async fn of_request(
     app: &App,
-    needs: &Needs,
+    options: &Needs,
     head: &Parts,
-    from: IpAddr,
+    client_ip: IpAddr,
     is_large: bool,
 ) -> Tenant {
-    if needs.credential == Credential::AppKey
+    if options.credential == Credential::AppKey
         && let Ok(Some(backend)) = Box::pin(Backend::shown(app, &head.headers)).await
     {
         return backend.tenant();
     }
 
     let secret = presented_secret(&head.headers);
-    let tenant = app.auth.tenant(secret.as_ref(), from);
+    let tenant = app.auth.tenant(secret.as_ref(), client_ip);
     if !is_large || !matches!(tenant, Tenant::Anonymous(_)) {
         return tenant;
     }
 
-    // The handler reports a failure.
-    let _cached = Box::pin(app.auth.known(secret.as_ref(), from)).await;
-    app.auth.tenant(secret.as_ref(), from)
+    // The lookup fills the cache. If it fails, the handler reports the error later.
+    let _ = Box::pin(app.auth.known(secret.as_ref(), client_ip)).await;
+    app.auth.tenant(secret.as_ref(), client_ip)
 }

@@ -24,7 +24,7 @@ pub fn over_http1_alone(acceptor: &TlsAcceptor) -> TlsAcceptor {
     TlsAcceptor::from(Arc::new(server))
 }
 
-/// Gives each handshake the certificate that is in the files now.
+/// Gives each handshake the latest certificate, which is reloaded when its files change.
 #[derive(Debug)]
 struct CurrentCertificate(Reloading<Arc<CertifiedKey>>);
 

@@ -1,12 +1,13 @@
-// Keeps a rendered page current. Types are in JSDoc and checked by tsc, so that the build needs no Node.
+// Keeps a console page up to date with the HTML that the server sends over a WebSocket.
+// The types are in JSDoc and checked by tsc, so that building the server does not need Node.js.
 
 import { Tail } from "./tail.js";
 
 const RETRY_MS = 2_000;
 const RENDER_EVERY_MS = 1_000;
-/** Pieces of text that a log keeps; older ones are dropped. */
-const LOG_PIECES_MAX = 250;
-const PIECE_LENGTH = 4_000;
+/** How many text nodes a log keeps. Older text is dropped. */
+const LOG_NODES_MAX = 250;
+const LOG_NODE_LENGTH = 4_000;
 /** @type {[Intl.RelativeTimeFormatUnit, number][]} */
 const UNITS = [
   ["day", 86_400],
@@ -30,46 +31,48 @@ const keyOf = (node) =>
   `${node.nodeName} ${node instanceof HTMLElement ? (node.dataset.key ?? node.getAttribute("action") ?? node.id) : ""}`;
 
 /**
- * Gives `shown` the children of `wanted`, reusing nodes so that focus, selection, scrolling and typed text survive.
- * @param {Element} shown
- * @param {Node} wanted
+ * Updates the children of `existing` to match those of `updated`. It reuses nodes, so that focus, selection,
+ * scrolling and typed text survive.
+ * @param {Element} existing
+ * @param {Node} updated
  */
-function patchChildren(shown, wanted) {
-  const unused = [...shown.childNodes];
-  const children = [...wanted.childNodes].map((child) => {
+function patchChildren(existing, updated) {
+  const unused = [...existing.childNodes];
+  const children = [...updated.childNodes].map((child) => {
     const key = keyOf(child);
     const at = unused.findIndex((old) => keyOf(old) === key);
     return at < 0 ? child : patch(unused.splice(at, 1)[0], child);
   });
   for (const old of unused) old.remove();
-  let next = shown.firstChild;
+
+  let next = existing.firstChild;
   for (const child of children) {
-    // Moving an element would take its focus away, so text in the way is moved instead.
+    // Moving an element would take its focus away, so the text nodes before it are moved instead.
     while (child instanceof Element && next instanceof Text) {
       const text = next;
       next = text.nextSibling;
       text.remove();
     }
     if (child === next) next = child.nextSibling;
-    else shown.insertBefore(child, next);
+    else existing.insertBefore(child, next);
   }
 }
 
 /**
- * @param {ChildNode} shown
- * @param {ChildNode} wanted
+ * @param {ChildNode} existing
+ * @param {ChildNode} updated
  */
-function patch(shown, wanted) {
-  if (shown.isEqualNode(wanted)) return shown;
-  if (!(shown instanceof Element && wanted instanceof Element)) {
-    shown.nodeValue = wanted.nodeValue;
+function patch(existing, updated) {
+  if (existing.isEqualNode(updated)) return existing;
+  if (!(existing instanceof Element && updated instanceof Element)) {
+    existing.nodeValue = updated.nodeValue;
   } else {
-    if (shown instanceof HTMLDetailsElement) wanted.toggleAttribute("open", shown.open);
-    for (const name of shown.getAttributeNames()) if (!wanted.hasAttribute(name)) shown.removeAttribute(name);
-    for (const { name, value } of wanted.attributes) shown.setAttribute(name, value);
-    patchChildren(shown, wanted);
+    if (existing instanceof HTMLDetailsElement) updated.toggleAttribute("open", existing.open);
+    for (const name of existing.getAttributeNames()) if (!updated.hasAttribute(name)) existing.removeAttribute(name);
+    for (const { name, value } of updated.attributes) existing.setAttribute(name, value);
+    patchChildren(existing, updated);
   }
-  return shown;
+  return existing;
 }
 
 /** @param {string} id */
@@ -86,27 +89,28 @@ export const socketUrl = (path) => location.origin.replace("http", "ws") + path;
 const changedLogs = new WeakSet();
 
 /**
- * Adds text to a log, and follows it unless the reader has scrolled up. Layout is read once per frame.
+ * Adds text to a log, and scrolls to its end unless the reader has scrolled up. Layout is read once per frame.
  * @param {HTMLElement} log
  * @param {string} text
  */
 export function append(log, text) {
   if (!changedLogs.has(log)) {
     changedLogs.add(log);
-    const follows = log.scrollTop + log.clientHeight >= log.scrollHeight - 20;
+    const isAtEnd = log.scrollTop + log.clientHeight >= log.scrollHeight - 20;
     requestAnimationFrame(() => {
       changedLogs.delete(log);
-      if (follows) log.scrollTop = log.scrollHeight;
+      if (isAtEnd) log.scrollTop = log.scrollHeight;
     });
   }
+
   const last = log.lastChild;
-  if (last instanceof Text && last.length < PIECE_LENGTH) last.appendData(text);
+  if (last instanceof Text && last.length < LOG_NODE_LENGTH) last.appendData(text);
   else log.append(text);
-  if (log.childNodes.length > LOG_PIECES_MAX) log.firstChild?.remove();
+  if (log.childNodes.length > LOG_NODES_MAX) log.firstChild?.remove();
 }
 
 /**
- * Applies the node's renderings until `stopped`.
+ * Applies each rendering that the server sends, until `stopped` is aborted.
  * @param {AbortSignal} stopped
  * @param {() => void} onRendered
  */
@@ -116,6 +120,7 @@ function followPage(stopped, onRendered) {
     socketUrl(`/console/live?page=${encodeURIComponent(location.pathname + location.search)}`),
   );
   stopped.addEventListener("abort", () => socket.close());
+
   socket.onmessage = ({ data }) => {
     const template = document.createElement("template");
     template.innerHTML = data;
@@ -124,37 +129,40 @@ function followPage(stopped, onRendered) {
     onRendered();
     showStatus("Live");
   };
+
   socket.onclose = async ({ reason }) => {
     if (stopped.aborted) return;
     if (reason === "NOT_FOUND") return showStatus("No longer available");
     showStatus("Reconnecting…");
     // A failed handshake does not say why, so ask whether the session has ended.
-    const answer = await fetch("/console/try", { method: "HEAD" }).catch(() => null);
-    if (answer?.status === 401) location.reload();
+    const response = await fetch("/console/try", { method: "HEAD" }).catch(() => null);
+    if (response?.status === 401) location.reload();
     else setTimeout(followPage, RETRY_MS, stopped, onRendered);
   };
 }
 
 /** @param {string} text */
 function showStatus(text) {
-  // Screen readers announce every write.
+  // Unchanged text is not written again, because screen readers announce every write.
   if (element("status").textContent !== text) element("status").textContent = text;
 }
 
-/** Follows the node while the page is visible and not paused. */
+/** Keeps the page up to date while it is visible and not paused. */
 function stayLive() {
   const pause = element("pause");
   let following = new AbortController();
   let isPaused = false;
-  /** @type {number | undefined} Unset while a rendering is on its way. */
+  /** @type {number | undefined} When this socket's first rendering arrived. Unset while a new one is pending. */
   let renderedAt;
   let isOutdated = false;
-  // A new socket begins with a rendering.
+
+  // Requests a rendering by reconnecting, because the server renders the page at once for each new socket.
   const renderSoon = () => {
     isOutdated = true;
     if (renderedAt !== undefined) setTimeout(update, renderedAt + RENDER_EVERY_MS - performance.now());
     renderedAt = undefined;
   };
+
   const tail = new Tail(renderSoon);
   const update = () => {
     following.abort();
@@ -163,6 +171,7 @@ function stayLive() {
       tail.close();
       return showStatus("Paused");
     }
+
     following = new AbortController();
     isOutdated = false;
     let isFirst = true;
@@ -173,6 +182,7 @@ function stayLive() {
       if (isOutdated) renderSoon();
     });
   };
+
   pause.hidden = false;
   pause.addEventListener("click", () => {
     isPaused = !isPaused;
@@ -193,18 +203,20 @@ document.addEventListener("submit", (event) => {
  * Sends on Enter, and keeps the end of the chat in view unless the reader has scrolled up.
  * @param {HTMLTextAreaElement} message
  */
-function compose(message) {
+function setUpComposer(message) {
   message.addEventListener("keydown", (event) => {
     if (event.key !== "Enter" || event.shiftKey || event.isComposing) return;
     event.preventDefault();
     message.form?.requestSubmit();
   });
+
   let isSent = false;
   addEventListener("pageshow", () => (isSent = false));
   message.form?.addEventListener("submit", (event) => {
     if (isSent) event.preventDefault();
     isSent = true;
   });
+
   let height = 0;
   new ResizeObserver(() => {
     if (scrollY + innerHeight >= height - 40) scrollTo(0, document.body.scrollHeight);
@@ -212,7 +224,7 @@ function compose(message) {
   }).observe(document.body);
 }
 
-document.querySelectorAll("textarea").forEach(compose);
+document.querySelectorAll("textarea").forEach(setUpComposer);
 
 // On a phone the navigation is one scrolling row.
 const current = document.querySelector("nav [aria-current]");

@@ -1,4 +1,5 @@
-// Shows an answer token by token. The node renders it up to some chunk, and this adds the text that has come since.
+// Shows a task's output token by token. The server renders the output up to some chunk, and this class appends
+// the text that has been streamed since.
 
 const RETRY_MS = 2_000;
 
@@ -10,7 +11,7 @@ export class Tail {
   #chunks = [];
   #render;
 
-  /** @param {() => void} render Asks for a new rendering, which anything but text needs. */
+  /** @param {() => void} render Requests a new rendering from the server, for output other than text. */
   constructor(render) {
     this.#render = render;
   }
@@ -40,11 +41,13 @@ export class Tail {
     const source = new EventSource(`${address}?parts=true&after_seq=${seq}`);
     this.#source = source;
     this.#address = address;
+
     let lastPart = "";
     source.addEventListener("stream.chunk", ({ data }) => {
       const chunk = JSON.parse(data);
       const { type = "text", id = "" } = chunk.part ?? {};
-      // Reasoning and arguments come token by token, which the usual renderings keep up with.
+      // Reasoning and tool arguments also arrive token by token. Only the start of such a part triggers a
+      // rendering, and the periodic renderings show the rest.
       if (type !== "text" && `${type} ${id}` !== lastPart) this.#render();
       lastPart = `${type} ${id}`;
       if (type !== "text") return;
@@ -52,6 +55,7 @@ export class Tail {
       const tail = document.querySelector("[data-source]");
       if (chunk.seq > Number(tail?.getAttribute("data-seq"))) tail?.append(chunk.content);
     });
+
     source.addEventListener("stream.restart", () => {
       this.#chunks = [];
       this.#render();
@@ -62,6 +66,7 @@ export class Tail {
         this.#render();
       });
     }
+
     source.onerror = () => {
       // By itself, EventSource gives up on any error status, such as a load balancer's 503.
       this.close();

@@ -9,7 +9,7 @@ let sockets = {};
 let key = "";
 let lastRef = 0;
 let joined = { topic: "", ref: "" };
-let watched = "";
+let watchedTopic = "";
 
 /** @param {string} line */
 const log = (line) => append(element("frames"), `${line}\n`);
@@ -37,7 +37,7 @@ function receive(frame) {
   /** @type {[string | null, string | null, string, string, { content?: string }]} */
   const [, , topic, event, payload] = JSON.parse(frame);
   if (topic !== "phoenix") log(`← ${frame}`);
-  if (topic !== watched) return;
+  if (topic !== watchedTopic) return;
   if (event === "stream.chunk") append(element("output"), payload.content ?? "");
   if (event === "stream.restart") element("output").replaceChildren();
 }
@@ -61,22 +61,24 @@ function onSubmit(id, handle) {
 
 /** @param {string} path */
 function open(path) {
-  // As a subprotocol, the key stays out of addresses and the logs of proxies.
+  // As a subprotocol, the key stays out of URLs and proxy logs.
   const bearer = `base64url.bearer.phx.${btoa(key).replaceAll("=", "")}`;
   const socket = new WebSocket(socketUrl(`${path}/websocket?vsn=2.0.0`), ["phoenix", bearer]);
   const heartbeat = setInterval(
     () => socket.send(JSON.stringify([null, "0", "phoenix", "heartbeat", {}])),
     HEARTBEAT_MS,
   );
-  /** @param {string} news */
-  const report = (news) => {
+
+  /** @param {string} message */
+  const report = (message) => {
     const current = Object.values(sockets);
     element("connected").toggleAttribute(
       "disabled",
       current.some(({ readyState }) => readyState !== WebSocket.OPEN),
     );
-    if (current.includes(socket)) log(news);
+    if (current.includes(socket)) log(message);
   };
+
   socket.onmessage = ({ data }) => receive(data);
   socket.onopen = () => report(`Connected to ${path}.`);
   socket.onclose = ({ reason }) => {
@@ -102,18 +104,18 @@ onSubmit("push", (field) =>
 );
 
 onSubmit("watch", (field) => {
-  watched = `task_stream:${field("task").toLowerCase()}`;
+  watchedTopic = `task_stream:${field("task").toLowerCase()}`;
   element("output").replaceChildren();
-  join(watched, { after_seq: 0 });
+  join(watchedTopic, { after_seq: 0 });
 });
 
 onSubmit("send", async (field) => {
   const body = JSON.stringify({ to_agent_id: field("to"), type: "note", payload: { text: field("text") } });
   log(`→ POST /api/v1/messages ${body}`);
-  const answer = await fetch("/api/v1/messages", {
+  const response = await fetch("/api/v1/messages", {
     method: "POST",
     headers: { "x-api-key": key, "content-type": "application/json" },
     body,
   });
-  log(`← ${answer.status} ${await answer.text()}`);
+  log(`← ${response.status} ${await response.text()}`);
 });

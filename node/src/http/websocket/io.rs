@@ -16,7 +16,7 @@ pub struct Io {
 }
 
 impl Io {
-    /// A session must have completed its handshake.
+    /// If a TLS session is given, it must have completed its handshake.
     #[must_use]
     pub fn new(tcp: TcpStream, session: Option<ServerConnection>) -> Self {
         let tls = session.map(|mut session| {
@@ -52,13 +52,15 @@ impl Io {
         })
     }
 
-    /// Shuts down the write side. The peer may already have disconnected.
+    /// Shuts down the write side.
     pub fn shut(&self) {
         if let Some(tls) = &self.tls {
             tls.session.lock().send_close_notify();
         }
-        let _gone = self.flush();
-        let _gone = self.tcp.shutdown(std::net::Shutdown::Write);
+
+        // Errors are ignored, because the peer may already have disconnected.
+        let _ = self.flush();
+        let _ = self.tcp.shutdown(std::net::Shutdown::Write);
     }
 }
 
@@ -82,8 +84,8 @@ impl Transport for Io {
     }
 }
 
-/// The session is driven here rather than by a stream type, so that any task can write a frame, as
-/// on a plain connection.
+/// The TLS session is driven by hand instead of through a stream type, so that any task can write a
+/// frame, just as on a plain connection.
 struct Tls {
     session: Mutex<ServerConnection>,
     /// Whether the session holds bytes that the kernel did not take.
@@ -94,11 +96,12 @@ struct Tls {
 const TLS_BUFFER_BYTES_MAX: usize = 64 * 1024;
 
 impl Tls {
+    /// Writes buffered TLS records to the socket. Returns whether all of them were written.
     fn push_out(&self, tcp: &TcpStream, session: &mut ServerConnection) -> io::Result<bool> {
-        let out = push_while_taken(tcp, session);
+        let result = push_while_taken(tcp, session);
         self.holds_back
-            .store(matches!(out, Ok(false)), Ordering::Release);
-        out
+            .store(matches!(result, Ok(false)), Ordering::Release);
+        result
     }
 
     fn try_read(&self, mut tcp: &TcpStream, buffer: &mut [u8]) -> io::Result<usize> {

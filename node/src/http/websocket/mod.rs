@@ -1,5 +1,6 @@
-//! One WebSocket connection, which reads and writes all it can whenever its event loop polls it. An
-//! idle connection holds no buffer, which keeps it cheap.
+//! One WebSocket connection, which reads and writes as much as it can whenever its event loop polls
+//! it. Incoming messages go to a protocol handler. Output comes from the handler's sink, a bounded
+//! queue to which other code writes frames. An idle connection holds no buffer, which saves memory.
 
 pub mod io;
 mod memory;
@@ -34,14 +35,14 @@ const READS_PER_POLL: usize = 2;
 /// Time allowed for the peer to read queued output and answer the close frame.
 const LINGER: Duration = Duration::from_secs(2);
 
-/// In a frame's first byte.
+/// The FIN bit in the first byte of a frame.
 const FINAL_FRAGMENT: u8 = 0x80;
 
 thread_local! {
     static READ_BUFFER: RefCell<Vec<u8>> = RefCell::new(vec![0; READ_BYTES]);
 }
 
-/// Dropping a connection for any reason ends its channel joins.
+/// Dropping a connection for any reason ends its subscriptions.
 pub struct Connection<S: SocketHandler> {
     socket: Arc<S>,
     /// The socket's sink, which holds the transport.
@@ -58,23 +59,24 @@ pub struct Connection<S: SocketHandler> {
     /// output.
     choked: bool,
     phase: Phase,
-    /// Whether the write side is shut down.
     shut: bool,
     linger: Option<Pin<Box<Sleep>>>,
-    peer: (Place, Arc<OpenConnection>),
+    /// Counts the connection against the node's connection limit.
+    _slot: Place,
+    open_guard: Arc<OpenConnection>,
     /// The client's address, behind any trusted proxy.
     from: IpAddr,
     /// The id of the handshake's request.
     id: RequestId,
 }
 
-/// The input that the kernel has for this connection. Remembered here, because the kernel reports
-/// only changes.
+/// What the kernel has available to read. The connection must remember this, because readiness
+/// events are edge-triggered.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Input {
     Nothing,
     Bytes,
-    /// Perhaps bytes, and then the end of the stream.
+    /// The peer has closed its side. Some bytes may still be unread.
     End,
 }
 
@@ -124,12 +126,13 @@ impl<S: SocketHandler> Driven for Connection<S> {
             }
         }
 
-        // Batch the replies to this read, and those of the streams that it feeds, into one write.
+        // Corking the sink batches the replies to this read, and any stream output that it causes,
+        // into one write.
         self.socket.sink().cork();
-        let over = inline::scope(|| self.read(context)).is_ready();
-        let answered = self.socket.sink().uncork();
-        let writes = answered && (over || work != Work::Soon);
-        if writes && self.write().is_ready() || over {
+        let is_finished = inline::scope(|| self.read(context)).is_ready();
+        let has_output = self.socket.sink().uncork();
+        let should_write = has_output && (is_finished || work != Work::Soon);
+        if (should_write && self.write().is_ready()) || is_finished {
             return Poll::Ready(());
         }
 
@@ -150,19 +153,20 @@ impl<S: SocketHandler> Driven for Connection<S> {
 }
 
 impl<S: SocketHandler> Connection<S> {
-    /// `early` holds bytes that arrived right after the handshake. The guards in `peer` are held
-    /// until the connection closes.
+    /// `early_bytes` arrived right after the handshake. `slot` and `open_guard` are held until the
+    /// connection closes.
     #[must_use]
     pub fn new(
         socket: Arc<S>,
-        wire: Arc<Sink<Io>>,
-        early: &[u8],
-        peer: (Place, Arc<OpenConnection>),
-        from: IpAddr,
+        sink: Arc<Sink<Io>>,
+        early_bytes: &[u8],
+        slot: Place,
+        open_guard: Arc<OpenConnection>,
+        client_ip: IpAddr,
     ) -> Self {
-        // The kernel reports what it holds once the loop watches the socket, but a TLS session may
-        // hold more.
-        let input = if wire.transport().is_encrypted() {
+        // The kernel reports unread bytes once the event loop watches the socket. However, a TLS
+        // session may already have buffered bytes that the kernel does not know about.
+        let readiness = if sink.transport().is_encrypted() {
             Input::Bytes
         } else {
             Input::Nothing
@@ -170,8 +174,8 @@ impl<S: SocketHandler> Connection<S> {
 
         let mut connection = Self {
             socket,
-            wire,
-            input,
+            wire: sink,
+            input: readiness,
             decoder: Decoder::default(),
             pending: Vec::new(),
             reservation: None,
@@ -180,11 +184,12 @@ impl<S: SocketHandler> Connection<S> {
             phase: Phase::Open,
             shut: false,
             linger: None,
-            peer,
-            from,
+            _slot: slot,
+            open_guard,
+            from: client_ip,
             id: span::request_id(),
         };
-        connection.take(&mut early.to_vec());
+        connection.take(&mut early_bytes.to_vec());
         connection
     }
 
@@ -192,7 +197,8 @@ impl<S: SocketHandler> Connection<S> {
         self.wire.transport()
     }
 
-    /// Ready when the connection is over. If the kernel takes no more, it reports when it does.
+    /// Flushes queued output, and returns `Ready` if the connection has ended. If the kernel's
+    /// buffer is full, the kernel wakes the event loop when there is space again.
     fn write(&mut self) -> Poll<()> {
         match self
             .socket
@@ -201,7 +207,7 @@ impl<S: SocketHandler> Connection<S> {
             .and_then(|flushed| Ok((flushed, self.io().flush()?)))
         {
             Ok((Flushed::Closed, true)) => self.said_goodbye(),
-            // The session has just been emptied, so the sink can go on.
+            // The TLS session's buffer has just been emptied, so the sink can write more.
             Ok((Flushed::Blocked, true)) if self.io().is_encrypted() => self.write(),
             Ok(_) => Poll::Pending,
             Err(_) => Poll::Ready(()),
@@ -221,7 +227,7 @@ impl<S: SocketHandler> Connection<S> {
         Poll::Pending
     }
 
-    /// Ready when the connection is over.
+    /// Reads and handles input, and returns `Ready` if the connection has ended.
     fn read(&mut self, context: &mut Context<'_>) -> Poll<()> {
         self.choked = false;
         for _ in 0..READS_PER_POLL {
@@ -244,7 +250,7 @@ impl<S: SocketHandler> Connection<S> {
                 && self
                     .reservation
                     .as_mut()
-                    .is_some_and(|it| it.poll_held(context).is_pending())
+                    .is_some_and(|reservation| reservation.poll_held(context).is_pending())
             {
                 return Poll::Pending;
             }
@@ -271,8 +277,8 @@ impl<S: SocketHandler> Connection<S> {
 
     fn read_once(&mut self, buffer: &mut [u8]) -> std::io::Result<usize> {
         let count = self.io().try_read(buffer)?;
-        // A short read has taken all there is, which saves asking again. TLS returns a record at a
-        // time.
+        // A short read has drained the socket, so another system call is unnecessary. This does not
+        // hold for TLS, which returns one record at a time.
         if count < buffer.len() && self.input == Input::Bytes && !self.io().is_encrypted() {
             self.input = Input::Nothing;
         }
@@ -286,13 +292,13 @@ impl<S: SocketHandler> Connection<S> {
     /// Handles all complete messages and buffers the remainder.
     fn take(&mut self, bytes: &mut [u8]) {
         if self.pending.is_empty() {
-            let taken = self.messages(bytes);
-            self.pending.extend_from_slice(&bytes[taken..]);
+            let consumed = self.messages(bytes);
+            self.pending.extend_from_slice(&bytes[consumed..]);
         } else {
             let mut pending = std::mem::take(&mut self.pending);
             pending.extend_from_slice(bytes);
-            let taken = self.messages(&mut pending);
-            pending.drain(..taken);
+            let consumed = self.messages(&mut pending);
+            pending.drain(..consumed);
             self.pending = pending;
         }
 
@@ -304,7 +310,7 @@ impl<S: SocketHandler> Connection<S> {
 
     /// Handles the leading complete messages; returns the number of bytes consumed.
     fn messages(&mut self, bytes: &mut [u8]) -> usize {
-        let mut at = 0;
+        let mut offset = 0;
         self.held_up = false;
         let socket = self.socket.clone();
         let limits = self.socket.decoder_limits();
@@ -316,48 +322,48 @@ impl<S: SocketHandler> Connection<S> {
             // Checked per message, because a single read may exceed the backpressure limits.
             if !self.socket.may_read() {
                 self.held_up = true;
-                return at;
+                return offset;
             }
 
-            let held_bytes = self.decoder.held_bytes();
-            let decoded = match self.decoder.decode(&mut bytes[at..], limits) {
+            let buffered_bytes = self.decoder.held_bytes();
+            let decoded = match self.decoder.decode(&mut bytes[offset..], limits) {
                 Ok(decoded) => decoded,
                 Err(error) => {
                     self.close(error.code, error.reason);
                     return bytes.len();
                 }
             };
-            let (consumed, taken) = match decoded {
+            let (consumed, result) = match decoded {
                 Decoded::Incomplete { need } => {
                     // The length of a fragmented message is not known.
-                    let is_whole = held_bytes == 0
+                    let is_unfragmented = buffered_bytes == 0
                         && bytes
-                            .get(at)
+                            .get(offset)
                             .is_some_and(|first| first & FINAL_FRAGMENT != 0);
-                    if held_bytes + need > SMALL_BYTES {
-                        self.reserve(if is_whole {
+                    if buffered_bytes + need > SMALL_BYTES {
+                        self.reserve(if is_unfragmented {
                             need
                         } else {
                             limits.message_bytes_max
                         });
                     }
 
-                    return at;
+                    return offset;
                 }
                 Decoded::Fragment { consumed } => {
-                    at += consumed;
+                    offset += consumed;
                     continue;
                 }
                 Decoded::Pong { consumed, payload } => {
                     self.socket.life().answered(self.socket.sink(), payload);
-                    at += consumed;
+                    offset += consumed;
                     continue;
                 }
                 Decoded::Ping { consumed, payload } => {
                     self.socket
                         .sink()
                         .write(Class::Control, &[encoder::pong(payload)]);
-                    at += consumed;
+                    offset += consumed;
                     continue;
                 }
                 Decoded::Close { code, reason } => {
@@ -378,16 +384,16 @@ impl<S: SocketHandler> Connection<S> {
                 ),
             };
 
-            if let Err(problem) = taken {
+            if let Err(problem) = result {
                 self.close(CloseCode::Undecodable, problem);
                 return bytes.len();
             }
-            at += consumed;
+            offset += consumed;
         }
     }
 
     fn reserve(&mut self, bytes: usize) {
-        let open = &self.peer.1;
+        let open = &self.open_guard;
         let anonymous = Tenant::Anonymous(limit_key(self.from));
         if let (None, Some(tenant)) = (&self.reservation, self.socket.tenant(anonymous)) {
             self.reservation = Some(Box::new(Reservation::new(
@@ -404,7 +410,8 @@ impl<S: SocketHandler> Connection<S> {
     }
 }
 
-/// Handles a message, which takes the memory reserved for it along.
+/// Handles a message. The memory reserved for the message is passed to the handler, which holds it
+/// until the message has been processed.
 fn within<S: SocketHandler, T>(
     socket: &Arc<S>,
     reservation: Option<Box<Reservation>>,

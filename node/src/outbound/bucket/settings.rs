@@ -111,7 +111,8 @@ fn bucket_url(name: &str, files: &FilesConfig, region: &str, environment: &Envir
         .or_else(|| get("AWS_ENDPOINT_URL_S3"))
         .or_else(|| get("AWS_ENDPOINT_URL"));
 
-    // Amazon's certificate does not cover a name with dots.
+    // Amazon's wildcard certificate does not cover a bucket name with dots, so such a bucket goes
+    // in the path.
     let is_virtual_hosted = files
         .virtual_hosted
         .unwrap_or(custom.is_none() && !name.contains('.'));
@@ -124,8 +125,9 @@ fn bucket_url(name: &str, files: &FilesConfig, region: &str, environment: &Envir
     }
 }
 
-/// The prefix up to its last slash, as a URL's path. The client rejects object names such as `a//b`
-/// and `./a`, but existing installations may have such a prefix.
+/// Returns the prefix up to its last slash, as a URL path. This part goes in the URL because the S3
+/// client rejects object names such as `a//b` and `./a`, which existing installations may have as
+/// their prefix.
 fn folder_path(prefix: &str) -> String {
     let Some((folder, _)) = prefix.trim_start_matches('/').rsplit_once('/') else {
         return String::new();
@@ -172,7 +174,7 @@ pub(super) fn builder(
         .with_region(region)
         .with_bucket_name(name)
         .with_endpoint(url)
-        // In this mode the client takes the URL as it is.
+        // In this mode, the client uses the URL unchanged and does not append the bucket's name.
         .with_virtual_hosted_style_request(true))
 }
 

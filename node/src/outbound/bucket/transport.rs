@@ -18,7 +18,7 @@ use object_store::client::{
 };
 
 const TIMEOUT: Duration = Duration::from_secs(20);
-/// S3 and STS send these with the status 400 or 409, but ask clients to retry.
+/// S3 and STS send these error codes with the status 400 or 409, but expect clients to retry.
 const TRANSIENT_CODES: [&str; 5] = [
     "RequestTimeout",
     "OperationAborted",
@@ -56,7 +56,7 @@ fn transient(message: String) -> HttpError {
     )
 }
 
-/// The `Code` of an error's XML.
+/// Returns the `Code` element of an XML error response, or an empty string.
 fn error_code(body: &[u8]) -> &str {
     let code = std::str::from_utf8(body)
         .ok()
@@ -66,7 +66,7 @@ fn error_code(body: &[u8]) -> &str {
         .unwrap_or_default()
 }
 
-fn rejection(peer: &str, response: &Response<Bytes>) -> HttpError {
+fn rejection(service: &str, response: &Response<Bytes>) -> HttpError {
     let status = response.status();
     let code = error_code(response.body());
     let region = response
@@ -76,7 +76,7 @@ fn rejection(peer: &str, response: &Response<Bytes>) -> HttpError {
     let hint = region
         .map(|region| format!(" (its region is {region})"))
         .unwrap_or_default();
-    let message = format!("{peer} returned {status} {code}{hint}");
+    let message = format!("{service} returned {status} {code}{hint}");
     if matches!(status.as_u16(), 408 | 429 | 500..) || TRANSIENT_CODES.contains(&code) {
         return transient(message);
     }
@@ -131,7 +131,7 @@ impl HttpService for Transport {
     async fn call(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
         let (mut head, body) = request.into_parts();
         let is_signed = head.headers.contains_key("x-amz-date");
-        let peer = if is_signed {
+        let service = if is_signed {
             "the bucket"
         } else {
             "the bucket's credential service"
@@ -148,9 +148,9 @@ impl HttpService for Transport {
             Ok(Ok(response)) if response.status().is_success() => {
                 Ok(response.map(HttpResponseBody::from))
             }
-            Ok(Ok(response)) => Err(rejection(peer, &response)),
-            Ok(Err(cause)) => Err(transient(format!("{peer} cannot be reached: {cause}"))),
-            Err(_) => Err(transient(format!("{peer} did not respond"))),
+            Ok(Ok(response)) => Err(rejection(service, &response)),
+            Ok(Err(cause)) => Err(transient(format!("{service} cannot be reached: {cause}"))),
+            Err(_) => Err(transient(format!("{service} did not respond"))),
         }
     }
 }
