@@ -9,7 +9,8 @@ use crate::error::{Error, Result};
 const FRACTION_DIGITS: usize = 6;
 const MICROS_PER_UNIT: i128 = 1_000_000;
 
-/// An amount in millionths. A parsed one fits 64 bits, so sums and doubles cannot overflow.
+/// An amount in millionths of a unit. A parsed amount fits in 64 bits, so adding or doubling
+/// amounts cannot overflow.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct Amount(pub i128);
@@ -17,13 +18,13 @@ pub struct Amount(pub i128);
 impl Amount {
     /// `what` names the amount in the error.
     pub fn parse(what: &str, text: &str) -> Result<Self> {
-        let (whole, fraction) = text.split_once('.').unwrap_or((text, "0"));
+        let (integer, fraction) = text.split_once('.').unwrap_or((text, "0"));
         let is_digits =
             |part: &str| !part.is_empty() && part.bytes().all(|byte| byte.is_ascii_digit());
         let significant = fraction.trim_end_matches('0');
         let is_decimal =
-            is_digits(whole) && is_digits(fraction) && significant.len() <= FRACTION_DIGITS;
-        match format!("{whole}{significant:0<FRACTION_DIGITS$}").parse::<i64>() {
+            is_digits(integer) && is_digits(fraction) && significant.len() <= FRACTION_DIGITS;
+        match format!("{integer}{significant:0<FRACTION_DIGITS$}").parse::<i64>() {
             Ok(micros) if is_decimal => Ok(Self(micros.into())),
             _ => Err(invalid_amount(format!(
                 "{what} must be a decimal number that is 0 or more and has at most six decimal places, \

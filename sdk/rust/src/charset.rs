@@ -1,5 +1,5 @@
-//! Decodes text as people save it: by its byte order mark, then its declared charset, then as
-//! UTF-8, and then as Windows-1252.
+//! Decodes text whose encoding is uncertain. The byte order mark decides first, followed by the
+//! declared charset, UTF-8 and Windows-1252.
 
 use std::borrow::Cow;
 
@@ -21,8 +21,8 @@ pub fn declared(media_type: &str) -> Option<&'static Encoding> {
     }
 }
 
-/// Finds the encoding of a whole text. A declared encoding is skipped if the bytes are invalid in
-/// it.
+/// Detects the encoding of a complete text. The declared encoding is skipped if the bytes are not
+/// valid in that encoding.
 pub fn detect(bytes: &[u8], declared: Option<&'static Encoding>) -> &'static Encoding {
     if let Some((encoding, _)) = Encoding::for_bom(bytes) {
         return encoding;
@@ -38,7 +38,7 @@ pub fn detect(bytes: &[u8], declared: Option<&'static Encoding>) -> &'static Enc
         .unwrap_or(WINDOWS_1252)
 }
 
-/// Decodes a whole text, and drops its byte order mark.
+/// Decodes a complete text, and drops its byte order mark.
 pub fn decode<'a>(bytes: &'a [u8], media_type: Option<&str>) -> Cow<'a, str> {
     detect(bytes, media_type.and_then(declared))
         .decode_with_bom_removal(bytes)

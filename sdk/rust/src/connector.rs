@@ -25,8 +25,8 @@ use crate::dialer::{Body, Dialer, OpenedAt};
 use crate::proxy::is_tls;
 
 const RETRIES_WHILE_STARTING: u32 = 20;
-/// Node, uvicorn and llama.cpp close an idle connection after 5 s. A POST that meets that close
-/// cannot be repeated.
+/// Node, uvicorn and llama.cpp close an idle connection after 5 s. A POST that races with that
+/// close cannot safely be repeated, so the pool drops idle connections sooner.
 const IDLE_MAX: Duration = Duration::from_secs(4);
 const IDLE_CONNECTIONS_MAX: usize = 64;
 /// Bounds the memory of a program that starts a new runtime for each call.
@@ -39,7 +39,8 @@ pub fn is_http(uri: &Uri) -> bool {
     matches!(uri.scheme_str(), Some("http" | "https")) && uri.authority().is_some()
 }
 
-/// An error's text with those of its sources. hyper's own text is often only "connection error".
+/// Formats an error together with its sources. hyper's own message is often only "connection
+/// error".
 #[must_use]
 pub fn with_causes(error: &dyn std::error::Error) -> String {
     error.source().map_or_else(
@@ -48,12 +49,12 @@ pub fn with_causes(error: &dyn std::error::Error) -> String {
     )
 }
 
-/// Its clones share their connections.
+/// A pooled HTTP client. Clones share their connections.
 #[derive(Clone)]
 pub struct Connector {
     dialer: Dialer,
-    /// Each runtime has its own pool. A connection's task runs on the runtime that opened it, which
-    /// a handler may block.
+    /// Each Tokio runtime has its own pool, because a connection is driven by the runtime that
+    /// opened it, and a handler may block that runtime.
     clients: Arc<Mutex<HashMap<Id, Client<Dialer, Body>>>>,
 }
 
@@ -66,13 +67,14 @@ impl Connector {
         }
     }
 
-    /// For a server that may not listen yet.
+    /// Returns a connector that retries refused connections, for a server that may still be
+    /// starting.
     #[must_use]
     pub fn waiting(self) -> Self {
         self.reconfigured(|dialer| dialer.retries = RETRIES_WHILE_STARTING)
     }
 
-    /// Whether it uses the proxy that the environment names. A new one does not.
+    /// Sets whether to use the proxy from the environment variables. The default is false.
     #[must_use]
     pub fn using_proxy(self, uses_proxy: bool) -> Self {
         self.reconfigured(|dialer| dialer.uses_proxy = uses_proxy)
@@ -91,7 +93,8 @@ impl Connector {
         }
     }
 
-    /// For an error's text: " through the proxy HOST:PORT", or nothing.
+    /// Returns " through the proxy HOST:PORT" for use in an error message, or an empty string if no
+    /// proxy is used.
     #[must_use]
     pub fn route(&self, target: &Uri) -> String {
         let Ok(Some(proxy)) = self.dialer.proxy(target) else {
@@ -118,7 +121,7 @@ impl Connector {
         })
     }
 
-    /// The same with a body that is read as it is sent. `body` is called again if the request is
+    /// Like [`Self::send`], with a streamed body. `body` is called again if the request is
     /// repeated.
     pub(crate) fn send_body<'a>(
         &'a self,
@@ -144,7 +147,7 @@ impl Connector {
             return unshared
                 .send_once(request.map(|()| body()))
                 .await
-                .map_err(explained);
+                .map_err(to_io_error);
         }
 
         // With TLS the request goes through a tunnel, and the server must not see the proxy's
@@ -157,23 +160,23 @@ impl Connector {
 
         let started = Instant::now();
         match self.send_once(request.clone().map(|()| body())).await {
-            // hyper-util repeats only a request that it has not written. One that changes nothing
-            // is also repeated, with a new pool, because the server may have closed the other idle
-            // connections too.
+            // hyper-util repeats a request only if it has not written any of it. A read-only
+            // request that failed on a reused connection is safe to repeat as well. It gets a new
+            // pool, because the server may have closed the other idle connections too.
             Err(error) if request.method().is_safe() && was_opened_before(&error, started) => {
                 self.clients.lock().remove(&Handle::current().id());
                 self.send_once(request.map(|()| body()))
                     .await
-                    .map_err(explained)
+                    .map_err(to_io_error)
             }
-            sent => sent.map_err(explained),
+            sent => sent.map_err(to_io_error),
         }
     }
 
     async fn send_once(&self, mut request: Request<Body>) -> Result<Response<Incoming>, Error> {
         let connection = capture_connection(&mut request);
         let response = self.client().request(request).await?;
-        // After an error many servers close the connection without saying so.
+        // After an error response, many servers close the connection without announcing it.
         if !response.status().is_success()
             && let Some(connected) = &*connection.connection_metadata()
         {
@@ -211,8 +214,9 @@ fn was_opened_before(error: &Error, instant: Instant) -> bool {
         .is_some_and(|opened| opened.0 < instant)
 }
 
-/// Leaves out hyper-util's own text, such as "client error (Connect)".
-fn explained(error: Error) -> io::Error {
+/// Converts the error to its cause, which omits hyper-util's unhelpful prefix, such as "client
+/// error (Connect)".
+fn to_io_error(error: Error) -> io::Error {
     let cause = error.source().unwrap_or(&error);
     io::Error::new(
         cause

@@ -28,20 +28,23 @@ use crate::proxy::{self, Proxy, host_and_port, is_tls};
 
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 const CONNECT_WITHIN: Duration = Duration::from_secs(30);
-/// A server may be silent for long, so only TCP's own probes notice that its machine is gone.
+/// A server may send nothing for a long time, so only TCP keepalive probes can detect that its
+/// machine is gone.
 const PROBE_EVERY: Duration = Duration::from_secs(10);
 
-/// A request's body. With one type for all bodies, hyper's connection is compiled once.
+/// A request's body. Using one type for all bodies means that hyper's connection code is compiled
+/// only once.
 pub type Body = UnsyncBoxBody<Bytes, io::Error>;
 type BoxError = Box<dyn std::error::Error + Send + Sync>;
-/// An error here fails only the connections that need TLS.
+/// A TLS configuration. An error in it fails only the connections that need TLS.
 type Tls = Result<Arc<ClientConfig>, rustls::Error>;
 
-/// For a proxy at an `https` address. The certificates that a caller gives are for its server
-/// alone.
-static PROXY_TLS: LazyLock<Tls> = LazyLock::new(|| trusting(system_roots()));
+/// The TLS configuration for an `https` proxy. Certificates that the caller supplies apply only to
+/// the target server.
+static PROXY_TLS: LazyLock<Tls> = LazyLock::new(|| tls_config(system_roots()));
 
-/// A TCP stream, a TLS stream or a tunnel. Behind one type, hyper's connection is compiled once.
+/// A TCP stream, a TLS stream or a tunnel. Using one trait object for all three means that hyper's
+/// connection code is compiled only once.
 trait Io: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Io for T {}
 
@@ -52,8 +55,9 @@ pub fn system_roots() -> RootCertStore {
     roots
 }
 
-fn trusting(roots: RootCertStore) -> Tls {
-    // Named, because rustls panics if the program has two providers and chose none.
+fn tls_config(roots: RootCertStore) -> Tls {
+    // The provider is chosen explicitly, because rustls panics if a program links two providers and
+    // sets no default.
     let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
     ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()
@@ -63,18 +67,18 @@ fn trusting(roots: RootCertStore) -> Tls {
 #[derive(Clone)]
 pub struct Dialer {
     tls: Tls,
-    /// How often a refused connection is tried again.
+    /// The number of times to retry a refused connection.
     pub retries: u32,
     pub connect_within: Duration,
     pub uses_proxy: bool,
-    /// Whether plain HTTP uses a tunnel too. Many proxies open tunnels only to port 443, so only
-    /// WebSockets do.
+    /// Whether plain HTTP also goes through a proxy tunnel. Only WebSockets set this, because many
+    /// proxies allow tunnels only to port 443.
     pub always_tunnels: bool,
 }
 
 impl Dialer {
     pub fn new(roots: RootCertStore) -> Self {
-        let tls = trusting(roots);
+        let tls = tls_config(roots);
         Self {
             tls,
             retries: 0,
@@ -86,7 +90,7 @@ impl Dialer {
 
     pub fn proxy(&self, target: &Uri) -> io::Result<Option<Proxy>> {
         if self.uses_proxy {
-            proxy::of_environment(target)
+            proxy::from_environment(target)
         } else {
             Ok(None)
         }
@@ -99,7 +103,7 @@ impl Dialer {
             .await?;
         if let Some(proxy) = proxy {
             if is_tls(&proxy.uri) {
-                io = secure(io, &proxy.uri, PROXY_TLS.clone()).await?;
+                io = start_tls(io, &proxy.uri, PROXY_TLS.clone()).await?;
             }
 
             let to_proxy = Stream {
@@ -116,7 +120,7 @@ impl Dialer {
         }
 
         if is_tls(&target) {
-            io = secure(io, &target, self.tls).await?;
+            io = start_tls(io, &target, self.tls).await?;
         }
 
         Ok(Stream {
@@ -166,14 +170,14 @@ impl tower_service::Service<Uri> for Dialer {
     }
 }
 
-async fn secure(stream: Box<dyn Io>, uri: &Uri, tls: Tls) -> io::Result<Box<dyn Io>> {
+async fn start_tls(stream: Box<dyn Io>, uri: &Uri, tls: Tls) -> io::Result<Box<dyn Io>> {
     let name = ServerName::try_from(host_and_port(uri).0.to_owned()).map_err(io::Error::other)?;
     let tls = TlsConnector::from(tls.map_err(io::Error::other)?);
     Ok(Box::new(tls.connect(name, stream).await?))
 }
 
-/// hyper-util's `Tunnel` does not report the status of a refusal, which tells a blocked host from
-/// one that is down.
+/// Opens a tunnel with `CONNECT`. hyper-util's `Tunnel` is not used, because it hides the proxy's
+/// status code, which distinguishes a blocked host from a host that is down.
 async fn tunnel(stream: Stream, proxy: &Proxy, target: &Uri) -> Result<Box<dyn Io>, BoxError> {
     let authority = format!(
         "{}:{}",

@@ -1,4 +1,4 @@
-//! Errors, and panics turned into errors.
+//! The library's error type, and the conversion of panics into errors.
 
 use std::any::Any;
 use std::fmt;
@@ -9,12 +9,52 @@ use futures_util::FutureExt;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use crate::client::as_text;
-use crate::limits::ERROR_BYTES_MAX;
-use crate::worker::waits::milliseconds;
+use crate::json::{as_text, or_default, view};
+use crate::time::milliseconds;
 
-/// What others are told in place of a text that is not meant for them.
-pub(crate) const FAILED: &str = "The agent's code failed";
+/// The message that callers receive when the real error message is private.
+pub(crate) const GENERIC_FAILURE_MESSAGE: &str = "The agent's code failed";
+/// Longer error messages are shortened before they are sent to Muster.
+pub(crate) const ERROR_BYTES_MAX: usize = 16 * 1024;
+
+/// The fields of [`Error::details`] that the library itself acts on.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub(crate) struct ErrorDetails<'a> {
+    /// The request field that was invalid.
+    #[serde(deserialize_with = "or_default")]
+    pub field: Option<&'a str>,
+    /// The status of a task that was not active.
+    #[serde(deserialize_with = "or_default")]
+    pub status: Option<&'a str>,
+    /// The name of the server setting whose limit was reached.
+    #[serde(deserialize_with = "or_default")]
+    pub setting: &'a str,
+    #[serde(deserialize_with = "or_default")]
+    pub limit: Option<u64>,
+    /// The minimum delay before the request may be repeated.
+    #[serde(deserialize_with = "or_default")]
+    pub retry_after_ms: u64,
+    /// How long to wait for more budget. It is absent if waiting cannot help.
+    #[serde(deserialize_with = "or_default")]
+    pub wait_ms: Option<u64>,
+    /// The message of [`Error::for_user`].
+    #[serde(deserialize_with = "or_default")]
+    pub user_message: Option<&'a str>,
+    /// The name of the step whose record the server rejected.
+    #[serde(deserialize_with = "or_default")]
+    pub refused_step: Option<&'a str>,
+}
+
+/// The error of a failed task. Workers may report any JSON as their error.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub(crate) struct TaskError<'a> {
+    #[serde(rename = "type", deserialize_with = "or_default")]
+    pub kind: Option<&'a str>,
+    pub message: Option<Value>,
+    pub details: Value,
+}
 
 /// The error type of this library. The `?` operator converts any [`std::error::Error`] into this
 /// type.
@@ -24,10 +64,10 @@ pub(crate) const FAILED: &str = "The agent's code failed";
 #[derive(Clone, Serialize, Deserialize)]
 pub struct Error {
     message: String,
-    kind: Kind,
+    kind: ErrorKind,
     code: Option<String>,
     details: Box<Value>,
-    /// Where it was made, or converted by `?`.
+    /// The source location at which the error was created or converted by `?`.
     #[serde(skip)]
     location: Option<&'static Location<'static>>,
 }
@@ -41,7 +81,7 @@ impl PartialEq for Error {
 impl Eq for Error {}
 
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-enum Kind {
+enum ErrorKind {
     Other,
     Retryable,
     Panic,
@@ -61,7 +101,7 @@ impl Error {
         let location = Some(Location::caller());
         Self {
             message: message.to_string(),
-            kind: Kind::Other,
+            kind: ErrorKind::Other,
             code: None,
             details: Box::default(),
             location,
@@ -88,7 +128,7 @@ impl Error {
     #[track_caller]
     pub fn retry(after: Duration) -> Self {
         Self {
-            kind: Kind::RetryAfterMs(milliseconds(after)),
+            kind: ErrorKind::RetryAfterMs(milliseconds(after)),
             ..Self::new("the handler asked for a retry")
         }
     }
@@ -99,7 +139,7 @@ impl Error {
     #[track_caller]
     pub fn retry_later(after: Duration) -> Self {
         Self {
-            kind: Kind::RetryLaterMs(milliseconds(after)),
+            kind: ErrorKind::RetryLaterMs(milliseconds(after)),
             ..Self::new("the handler asked to run again later")
         }
     }
@@ -135,18 +175,18 @@ impl Error {
     /// or overloaded. The failed call may already have run.
     #[must_use]
     pub fn is_retryable(&self) -> bool {
-        self.kind == Kind::Retryable
+        self.kind == ErrorKind::Retryable
     }
 
     /// Whether a handler panicked.
     #[must_use]
     pub fn is_panic(&self) -> bool {
-        self.kind == Kind::Panic
+        self.kind == ErrorKind::Panic
     }
 
     pub(crate) fn retryable(message: impl fmt::Display) -> Self {
         Self {
-            kind: Kind::Retryable,
+            kind: ErrorKind::Retryable,
             ..Self::new(message)
         }
     }
@@ -159,7 +199,7 @@ impl Error {
         }
     }
 
-    /// The replay cannot be sure which record an operation has.
+    /// Creates the error for a replay that cannot match an operation to its record.
     pub(crate) fn diverged(message: String) -> Self {
         Self::coded("replay_diverged", message).into_fatal()
     }
@@ -168,15 +208,15 @@ impl Error {
         Self::coded("TimedOut", message)
     }
 
-    pub(crate) fn of_task(error: &Value) -> Self {
-        let message = as_text(
-            error
-                .get("message")
-                .filter(|message| !message.is_null())
-                .unwrap_or(error),
-        );
-        Self::coded(error["type"].as_str().unwrap_or("failed"), message)
-            .with_details(error["details"].clone())
+    /// Converts the `error` field of a failed task.
+    pub(crate) fn from_task_error(error: &Value) -> Self {
+        let fields: TaskError<'_> = view(error);
+        let message = as_text(fields.message.as_ref().unwrap_or(error));
+        Self::coded(fields.kind.unwrap_or("failed"), message).with_details(fields.details)
+    }
+
+    pub(crate) fn known_details(&self) -> ErrorDetails<'_> {
+        view(&self.details)
     }
 
     pub(crate) fn with_details(self, details: Value) -> Self {
@@ -189,9 +229,9 @@ impl Error {
     pub(crate) fn retryable_if(self, is_retryable: bool) -> Self {
         Self {
             kind: if is_retryable {
-                Kind::Retryable
+                ErrorKind::Retryable
             } else {
-                Kind::Other
+                ErrorKind::Other
             },
             ..self
         }
@@ -199,18 +239,19 @@ impl Error {
 
     pub(crate) fn into_fatal(self) -> Self {
         Self {
-            kind: Kind::Fatal,
+            kind: ErrorKind::Fatal,
             ..self
         }
     }
 
-    /// Makes a permanent refusal by the server fatal, because another try would be refused too.
-    pub(crate) fn fatal_if_refused(self) -> Self {
-        let may_pass = matches!(
+    /// Makes the error fatal if the server rejected the request permanently, because another try
+    /// would be rejected too.
+    pub(crate) fn fatal_if_rejected(self) -> Self {
+        let is_transient = matches!(
             self.code(),
             None | Some("unreachable" | "agent_unavailable" | "claim_lost")
         );
-        if self.kind == Kind::Other && !may_pass {
+        if self.kind == ErrorKind::Other && !is_transient {
             self.into_fatal()
         } else {
             self
@@ -218,11 +259,11 @@ impl Error {
     }
 
     pub(crate) fn is_fatal(&self) -> bool {
-        self.kind == Kind::Fatal
+        self.kind == ErrorKind::Fatal
     }
 
     pub(crate) fn retry_after_ms(&self) -> Option<u64> {
-        if let Kind::RetryAfterMs(ms) | Kind::RetryLaterMs(ms) = self.kind {
+        if let ErrorKind::RetryAfterMs(ms) | ErrorKind::RetryLaterMs(ms) = self.kind {
             Some(ms)
         } else {
             None
@@ -230,31 +271,36 @@ impl Error {
     }
 
     pub(crate) fn is_retry_later(&self) -> bool {
-        matches!(self.kind, Kind::RetryLaterMs(_))
+        matches!(self.kind, ErrorKind::RetryLaterMs(_))
     }
 
-    /// As the error of a worker's task, which may blame a step.
-    pub(crate) fn described(&self, step: Option<&str>) -> Value {
+    /// Returns the error in the format in which a worker reports it. `step` names the step that
+    /// failed, if any.
+    pub(crate) fn to_report(&self, step: Option<&str>) -> Value {
         let kind = match self.kind {
-            Kind::Other | Kind::Retryable => "Error",
-            Kind::Panic => "Panic",
-            Kind::Fatal => "Fatal",
-            Kind::RetryAfterMs(_) => "Retry",
-            Kind::RetryLaterMs(_) => "RetryLater",
+            ErrorKind::Other | ErrorKind::Retryable => "Error",
+            ErrorKind::Panic => "Panic",
+            ErrorKind::Fatal => "Fatal",
+            ErrorKind::RetryAfterMs(_) => "Retry",
+            ErrorKind::RetryLaterMs(_) => "RetryLater",
         };
 
         let message = &self.message[..self.message.floor_char_boundary(ERROR_BYTES_MAX)];
         let traceback = self.location.map(|location| format!("at {location}"));
+        let known = self.known_details();
         let mut details = json!({ "traceback": traceback });
         if let Some(step) = step {
             details["step"] = step.into();
         }
-        if self.code.is_none() && self.details["user_message"].is_string() {
-            details["user_message"] = self.details["user_message"].clone();
+        if self.code.is_none()
+            && let Some(user_message) = known.user_message
+        {
+            details["user_message"] = user_message.into();
         }
         if matches!(self.code(), Some("invalid_input" | "invalid_output")) {
-            details["field"] = self.details()["field"].clone();
+            details["field"] = known.field.into();
         }
+
         json!({ "type": self.code().unwrap_or(kind), "message": message, "details": details })
     }
 
@@ -264,24 +310,27 @@ impl Error {
             .copied()
             .or_else(|| panic.downcast_ref().map(String::as_str));
         Self {
-            kind: Kind::Panic,
+            kind: ErrorKind::Panic,
             location: None,
             ..Self::new(format_args!("panicked: {}", text.unwrap_or("no message")))
         }
     }
 
-    /// The text for the caller of a method or the client of a task.
+    /// Returns the message for the caller of a method or the client of a task. Panic messages stay
+    /// private.
     pub(crate) fn public_text(&self) -> &str {
         if self.is_panic() {
-            FAILED
+            GENERIC_FAILURE_MESSAGE
         } else {
             &self.message
         }
     }
 }
 
-/// Runs user code so that a panic ends only that code.
-pub(crate) fn contain<T>(work: impl Future<Output = Result<T>>) -> impl Future<Output = Result<T>> {
+/// Runs user code, and converts a panic into an error.
+pub(crate) fn catch_panic<T>(
+    work: impl Future<Output = Result<T>>,
+) -> impl Future<Output = Result<T>> {
     AssertUnwindSafe(work)
         .catch_unwind()
         .map(|ended| ended.unwrap_or_else(|panic| Err(Error::from_panic(&*panic))))
@@ -293,7 +342,8 @@ impl fmt::Display for Error {
     }
 }
 
-// This is what a program prints that returns the error from `main`.
+// A program prints the `Debug` form when `main` returns an error, so this form is the plain message
+// too.
 impl fmt::Debug for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.message)

@@ -1,4 +1,4 @@
-//! Requests to Muster, each tried once.
+//! Sends requests to Muster, without retries.
 //!
 //! The `muster` command reports a failure at once, so it calls this directly. Workers and clients
 //! call it through `client::api`, which repeats requests.
@@ -15,20 +15,22 @@ use hyper::body::Incoming;
 use hyper::upgrade::Upgraded;
 use hyper_util::rt::TokioIo;
 use rustls::RootCertStore;
+use serde::Deserialize;
 use serde_json::Value;
 use tokio::time::timeout;
 
 use crate::connector::{Connector, is_http, with_causes};
 use crate::dialer::system_roots;
-use crate::error::Error;
+use crate::error::{Error, ErrorDetails};
+use crate::json::{into_record, objects_or_default, or_default, view};
 use crate::key::KeyFn;
 use crate::limits::MIB;
 use crate::proxy;
 use crate::settings::base_url;
 use crate::sse::Events;
 
-/// Time for a response's head, and again for its body. A node answers sooner even while its store
-/// is down.
+/// The time limit for a response's headers, and separately for its body. A node responds sooner
+/// than this even while its store is down.
 const TIMEOUT: Duration = Duration::from_secs(60);
 const RESPONSE_BYTES_MAX: usize = 16 * MIB;
 pub const NOT_MUSTER: &str = "the response did not come from Muster's API";
@@ -41,7 +43,7 @@ pub enum RequestError {
     Token,
     /// The server cannot be reached, or hung up.
     Unreachable { url: String, why: String },
-    /// `message` is the server's own.
+    /// The server rejected the request with this `message`.
     Refused { status: u16, message: String },
 }
 
@@ -75,18 +77,19 @@ impl std::error::Error for RequestError {}
 
 type Result<T, E = RequestError> = std::result::Result<T, E>;
 
-/// Where Muster is, and the credential for it.
+/// The URL of a Muster server, and the credential to use for it.
 #[derive(Clone)]
 pub struct HttpClient {
     url: String,
     token: Option<String>,
-    /// [`Self::with_current_key`] takes the token from here.
+    /// The function from which [`Self::with_current_key`] gets the token.
     pub(crate) key_fn: Option<KeyFn>,
     pub(crate) connector: Connector,
 }
 
 impl HttpClient {
-    /// Takes the URL as people type it. A malformed URL or token fails each request.
+    /// Creates a client. The URL may omit its scheme. If the URL or the token is malformed, each
+    /// request fails.
     #[must_use]
     pub fn new(url: &str, token: Option<String>, roots: RootCertStore) -> Self {
         Self {
@@ -97,8 +100,8 @@ impl HttpClient {
         }
     }
 
-    /// For a program, which should fail at its start if the URL or the key is malformed. Trusts the
-    /// system's certificates.
+    /// Creates a client that trusts the system's certificates. Unlike [`Self::new`], this fails
+    /// immediately if the URL or the key is malformed.
     pub(crate) fn checked(url: &str, key: &str) -> Result<Self, Error> {
         let client = Self::without_key(url)?;
         bearer(key.trim())
@@ -137,7 +140,7 @@ impl HttpClient {
             .trim_end_matches("/socket/host");
 
         let url = format!("{scheme}://{authority}{path}");
-        proxy::of_environment(&url.parse::<Uri>()?)?;
+        proxy::from_environment(&url.parse::<Uri>()?)?;
         Ok(Self {
             url,
             token: None,
@@ -156,7 +159,8 @@ impl HttpClient {
         self.url.split('/').nth(2).unwrap_or_default()
     }
 
-    /// For an error's text: " through the proxy HOST:PORT", or nothing.
+    /// Returns " through the proxy HOST:PORT" for use in an error message, or an empty string if no
+    /// proxy is used.
     pub(crate) fn route(&self) -> String {
         self.url
             .parse::<Uri>()
@@ -164,7 +168,7 @@ impl HttpClient {
             .unwrap_or_default()
     }
 
-    /// The same server, which may not listen yet.
+    /// Returns a client that retries refused connections, for a server that may still be starting.
     #[must_use]
     pub fn waiting(self) -> Self {
         Self {
@@ -173,7 +177,8 @@ impl HttpClient {
         }
     }
 
-    /// The same server, which runs on this machine whatever its address is.
+    /// Returns a client that ignores the proxy variables, for a server that is known to run on this
+    /// machine.
     #[must_use]
     pub fn without_proxy(self) -> Self {
         Self {
@@ -182,7 +187,7 @@ impl HttpClient {
         }
     }
 
-    /// The same server, with another credential.
+    /// Returns a client for the same server, with another credential.
     #[must_use]
     pub fn with_token(&self, token: &str) -> Self {
         Self {
@@ -191,7 +196,7 @@ impl HttpClient {
         }
     }
 
-    /// The same server, with what the key's function gives now.
+    /// Returns a client with the current result of the key function, if there is one.
     pub(crate) async fn with_current_key(&self) -> Result<Self, Error> {
         match &self.key_fn {
             Some(key_fn) => Ok(self.with_token(&key_fn.call().await?)),
@@ -205,7 +210,8 @@ impl HttpClient {
         read_data(status, &bytes)
     }
 
-    /// Sends further headers, and returns the response's status and body as they are.
+    /// Sends a request with additional headers, and returns the response's status and unparsed
+    /// body.
     pub fn send_with<'a>(
         &'a self,
         method: Method,
@@ -220,12 +226,12 @@ impl HttpClient {
         })
     }
 
-    /// Gets a whole response envelope, with `data` and `meta`.
+    /// Sends a GET request, and returns the complete response envelope, with `data` and `meta`.
     pub async fn envelope(&self, path: &str) -> Result<Value> {
         let (status, bytes) = self.send_with(Method::GET, path, &[], None).await?;
-        let answer: Value = serde_json::from_slice(&bytes).unwrap_or_default();
-        if status == 200 && answer.get("data").is_some() {
-            Ok(answer)
+        let envelope: Value = serde_json::from_slice(&bytes).unwrap_or_default();
+        if status == 200 && envelope.get("data").is_some() {
+            Ok(envelope)
         } else {
             Err(refusal(status, &bytes))
         }
@@ -320,15 +326,15 @@ impl HttpClient {
             .await
             .map_err(|_| self.unreachable(&"timed out"))?;
         let response = response.map_err(|error| self.unreachable(&error))?;
-        let kind = response
+        let content_type = response
             .headers()
             .get(CONTENT_TYPE)
             .map(HeaderValue::as_bytes)
             .unwrap_or_default();
 
-        // Muster's errors are JSON, so this one may be the proxy's.
+        // Muster's errors are always JSON, so any other error may come from the proxy.
         let is_foreign_error =
-            response.status().as_u16() >= 400 && !kind.starts_with(b"application/json");
+            response.status().as_u16() >= 400 && !content_type.starts_with(b"application/json");
         if is_foreign_error && !self.route().is_empty() {
             return Err(self.unreachable(&format!("HTTP {}", response.status())));
         }
@@ -375,32 +381,52 @@ pub fn read_data(status: u16, bytes: &[u8]) -> Result<Value> {
     if !(200..300).contains(&status) {
         return Err(refusal(status, bytes));
     }
-    let answer: Value = serde_json::from_slice(bytes).unwrap_or_default();
-    Ok(answer.get("data").cloned().unwrap_or(answer))
+    let envelope: Value = serde_json::from_slice(bytes).unwrap_or_default();
+    Ok(envelope.get("data").cloned().unwrap_or(envelope))
+}
+
+/// The body of an error response from the REST API.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub(crate) struct ErrorEnvelope {
+    #[serde(deserialize_with = "objects_or_default")]
+    pub errors: Vec<ApiProblem>,
+}
+
+/// One error from the REST API. The realtime API sends such an object as its whole body.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub(crate) struct ApiProblem {
+    /// The error code of the REST API.
+    #[serde(deserialize_with = "or_default")]
+    pub code: String,
+    /// The error code of the realtime API.
+    #[serde(deserialize_with = "or_default")]
+    pub error: Option<String>,
+    #[serde(deserialize_with = "or_default")]
+    pub message: String,
+    #[serde(deserialize_with = "or_default")]
+    pub field: Option<String>,
+    pub details: Value,
 }
 
 fn refusal(status: u16, bytes: &[u8]) -> RequestError {
-    let answer: Value = serde_json::from_slice(bytes).unwrap_or_default();
-    let Some(first) = answer["errors"].get(0) else {
+    let envelope: ErrorEnvelope = into_record(serde_json::from_slice(bytes).unwrap_or_default());
+    let Some(problem) = envelope.errors.first() else {
         return RequestError::Refused {
             status,
             message: NOT_MUSTER.into(),
         };
     };
 
-    let text = |field: &str| first[field].as_str().unwrap_or_default();
-    let place = if text("field").is_empty() {
-        String::new()
-    } else {
-        format!(" ({})", text("field"))
-    };
-
-    let state = first["details"]["status"]
-        .as_str()
-        .map(|state| format!(" (status: {state})"))
-        .unwrap_or_default();
-    RequestError::Refused {
-        status,
-        message: format!("{}{place}: {}{state}", text("code"), text("message")),
+    let mut message = problem.code.clone();
+    if let Some(field) = problem.field.as_ref().filter(|field| !field.is_empty()) {
+        message += &format!(" ({field})");
     }
+    message += &format!(": {}", problem.message);
+    if let Some(state) = view::<ErrorDetails<'_>>(&problem.details).status {
+        message += &format!(" (status: {state})");
+    }
+
+    RequestError::Refused { status, message }
 }

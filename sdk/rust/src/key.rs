@@ -1,11 +1,11 @@
-//! A function that gives the key, for keys and tokens that expire.
+//! Wraps the user's function that returns the current key, for keys and tokens that expire.
 
 use std::sync::Arc;
 
 use futures_util::future::{BoxFuture, FutureExt};
 
 use crate::error::{Error, Result};
-use crate::settings::{bare, is_key};
+use crate::settings::{is_key, unquoted};
 
 #[derive(Clone)]
 pub struct KeyFn(Arc<dyn Fn() -> BoxFuture<'static, Result<String>> + Send + Sync>);
@@ -19,13 +19,13 @@ impl KeyFn {
     }
 
     pub async fn call(&self) -> Result<String> {
-        let given = (self.0)().await?;
-        if !is_key(bare(&given)) {
+        let key = (self.0)().await?;
+        if !is_key(unquoted(&key)) {
             return Err(Error::coded(
                 "unauthenticated",
                 "The `key` function did not return a key or token.",
             ));
         }
-        Ok(bare(&given).to_owned())
+        Ok(unquoted(&key).to_owned())
     }
 }

@@ -71,18 +71,22 @@ pub mod client;
 mod dialer;
 mod error;
 mod hosted;
+mod json;
 mod key;
+mod legacy_lists;
 mod limits;
-mod older_lists;
+mod parts;
 mod proxy;
 mod signals;
 mod socket;
 mod task_type;
+mod time;
 #[cfg(feature = "opentelemetry")]
 mod trace;
+mod typed_values;
 pub mod worker;
 
-// These are public for the `muster` program alone.
+// These modules are public only so that the `muster` program can use them.
 #[doc(hidden)]
 pub mod connector;
 #[doc(hidden)]
@@ -101,22 +105,22 @@ pub use serde_json::{Value, json};
 
 pub use crate::client::Client;
 pub use crate::error::{Error, Result};
-pub use crate::hosted::agent::Agent;
+pub use crate::hosted::agent::{Agent, Context, Source};
 pub use crate::hosted::call::{Args, Stream};
+pub use crate::hosted::caller::Caller;
 pub use crate::hosted::class::{Access, Options};
-pub use crate::hosted::connection::{Admission, Caller, Closed, Connection, Upgrade};
-pub use crate::hosted::context::Context;
+pub use crate::hosted::connection::{Admission, Closed, Connection, Upgrade};
+pub use crate::hosted::headers::Headers;
 pub use crate::hosted::host::{Host, Running};
-pub use crate::hosted::http::{Headers, Request, Response};
+pub use crate::hosted::http::{Request, Response};
 pub use crate::hosted::message::Message;
-pub use crate::hosted::outlet::KeepAlive;
 pub use crate::hosted::remote::{Agents, Remote};
 pub use crate::hosted::retry::retry;
-pub use crate::hosted::state::Source;
+pub use crate::hosted::sender::KeepAlive;
 pub use crate::hosted::task::{Chunk, Task, TaskStream};
 pub use crate::hosted::timer::{Schedule, Timer, When};
 pub use crate::task_type::TaskType;
 pub use crate::worker::Worker;
 
-/// Takes the lines that a host or a worker logs.
+/// Receives each line that a host or a worker logs.
 type Log = std::sync::Arc<dyn Fn(&str) + Send + Sync>;

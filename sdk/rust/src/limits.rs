@@ -4,11 +4,11 @@ use crate::error::{Error, Result};
 
 pub const MIB: usize = 1024 * 1024;
 
-/// Above any frame that Muster's settings allow in practice.
+/// This is larger than any frame that Muster's settings allow in practice.
 pub const INCOMING_BYTES_MAX: usize = 1024 * MIB;
-pub const ERROR_BYTES_MAX: usize = 16 * 1024;
 
-pub fn check(what: &str, bytes: usize, max: usize) -> Result {
+/// Fails if `bytes` exceeds `max`. `what` names the value in the error.
+pub fn check_size(what: &str, bytes: usize, max: usize) -> Result {
     if bytes > max {
         return Err(Error::new(format_args!(
             "{what} is too large: {bytes} bytes, the limit is {max}"

@@ -1,10 +1,12 @@
-//! A Phoenix client with one topic on each WebSocket.
+//! A client for the Phoenix channel protocol, with one topic on each WebSocket. A *push* is a
+//! request on a topic, to which the server sends one reply.
 
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::value::RawValue;
 use serde_json::{Value, json};
@@ -13,30 +15,46 @@ use tokio::time::timeout;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::http_client::HttpClient;
-use crate::socket::{self, Reader, Received, Writer};
+use crate::json::{into_record, or_default};
+use crate::socket::{self, SocketMessage, SocketReader, SocketWriter};
 
 const HEARTBEAT_AFTER: Duration = Duration::from_secs(3);
 const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
-/// Unread events of a [`Join`]. Later ones are dropped, so that a caller who only pushes still gets
-/// replies.
+/// The maximum number of unread events in a [`Join`]. Further events are dropped, so that a caller
+/// who never reads events still gets its replies.
 const UNREAD_EVENTS_MAX: usize = 1_024;
-const GONE: &str = "the WebSocket connection to Muster has closed. Connect again";
+const CLOSED_MESSAGE: &str = "the WebSocket connection to Muster has closed. Connect again";
 
-/// The pushes of one connection. Each has somebody waiting for its reply, which bounds them.
+/// The pushes of one connection. Their number is bounded, because each caller waits for its reply.
 #[derive(Default)]
-struct Pushes {
+struct PendingPushes {
     count: u64,
     unsent: Vec<String>,
-    replies: HashMap<String, oneshot::Sender<Value>>,
+    replies: HashMap<String, oneshot::Sender<PushReply>>,
+}
+
+/// The payload of a `phx_reply`.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub(crate) struct PushReply {
+    #[serde(deserialize_with = "or_default")]
+    status: String,
+    pub response: Value,
+}
+
+impl PushReply {
+    pub fn is_ok(&self) -> bool {
+        self.status == "ok"
+    }
 }
 
 pub(crate) type OnEvent<'a> = &'a (dyn Fn(&str, Value) + Sync);
 
-/// A topic's pushes, replies and events, on one connection after another.
+/// The pushes, replies and events of one topic. It can be reused for successive connections.
 pub(crate) struct Topic {
     name: String,
     /// `None` between connections.
-    pushes: Mutex<Option<Pushes>>,
+    pushes: Mutex<Option<PendingPushes>>,
     has_unsent: Notify,
 }
 
@@ -49,21 +67,21 @@ impl Topic {
         }
     }
 
-    /// Takes pushes for a new connection.
+    /// Starts accepting pushes for a new connection.
     pub fn open(&self) {
-        *self.pushes.lock() = Some(Pushes::default());
+        *self.pushes.lock() = Some(PendingPushes::default());
     }
 
-    /// Fails the unanswered pushes, and those that follow.
+    /// Fails the pushes that have no reply yet, and all further pushes until [`Self::open`].
     pub fn close(&self) {
         *self.pushes.lock() = None;
     }
 
     /// Queues a push at once, so pushes leave in the order of the calls. The receiver gets the
     /// reply's payload.
-    pub fn push(&self, event: &str, payload: &str) -> oneshot::Receiver<Value> {
+    pub fn push(&self, event: &str, payload: &str) -> oneshot::Receiver<PushReply> {
         let (sender, reply) = oneshot::channel();
-        if let Some(Pushes {
+        if let Some(PendingPushes {
             count,
             unsent,
             replies,
@@ -84,7 +102,7 @@ impl Topic {
     /// Returns when the connection or the join has ended, or the server was silent for too long.
     pub async fn serve(
         &self,
-        (reader, writer): (Reader, Writer),
+        (reader, writer): (SocketReader, SocketWriter),
         silence_max: Duration,
         on_event: OnEvent<'_>,
     ) {
@@ -96,13 +114,14 @@ impl Topic {
 
     async fn read(
         &self,
-        mut reader: Reader,
+        mut reader: SocketReader,
         silence_max: Duration,
         on_event: OnEvent<'_>,
     ) -> Option<()> {
         type Message<'a> = (IgnoredAny, Option<String>, IgnoredAny, String, &'a RawValue);
         loop {
-            let Received::Text(frame) = timeout(silence_max, reader.next()).await.ok()?.ok()?
+            let SocketMessage::Text(frame) =
+                timeout(silence_max, reader.next()).await.ok()?.ok()?
             else {
                 continue;
             };
@@ -117,7 +136,8 @@ impl Topic {
                 }
                 ("phx_reply", Some(reference)) => {
                     if let Some(reply) = self.pushes.lock().as_mut()?.replies.remove(&reference) {
-                        let _unless_cancelled = reply.send(payload);
+                        // The caller may have stopped waiting.
+                        let _ = reply.send(into_record(payload));
                     }
                 }
                 (event, _) => on_event(event, payload),
@@ -125,7 +145,7 @@ impl Topic {
         }
     }
 
-    async fn write(&self, mut writer: Writer) -> crate::Result {
+    async fn write(&self, mut writer: SocketWriter) -> crate::Result {
         loop {
             if timeout(HEARTBEAT_AFTER, self.has_unsent.notified())
                 .await
@@ -148,8 +168,9 @@ impl Topic {
     }
 }
 
-/// The server passes on documents that no [`Value`] can hold, such as `1e999`. Such a task keeps
-/// its id and attempt.
+/// Parses an event's payload. The server can forward JSON that a [`Value`] cannot represent, such
+/// as `1e999`. An assignment with such JSON is reduced to its task id and attempt, so that the
+/// worker can fail the task.
 fn read_payload(payload: &str) -> Value {
     #[derive(serde::Deserialize)]
     struct Assignment {
@@ -174,7 +195,8 @@ pub(crate) fn socket_path(mount: &str) -> String {
     format!("{mount}/websocket?vsn=2.0.0")
 }
 
-/// A box keeps the type of a failed handshake, by which the `muster` command chooses its advice.
+/// The error is boxed so that it keeps its type. The `muster` command downcasts a failed handshake
+/// to choose its advice.
 type Result<T> = std::result::Result<T, Box<dyn std::error::Error + Send + Sync>>;
 
 pub struct Event {
@@ -182,7 +204,8 @@ pub struct Event {
     pub payload: Value,
 }
 
-/// A join of any topic, which ends with its one connection. Dropping it closes the connection.
+/// A subscription to one topic on its own connection. It does not reconnect, and dropping it closes
+/// the connection.
 pub struct Join {
     topic: Arc<Topic>,
     events: mpsc::Receiver<Event>,
@@ -198,7 +221,7 @@ impl Join {
         let served = topic.clone();
         let serving = tokio::spawn(async move {
             let on_event = |name: &str, payload| {
-                let _unless_full = unread.try_send(Event {
+                let _ = unread.try_send(Event {
                     name: name.to_owned(),
                     payload,
                 });
@@ -224,21 +247,21 @@ impl Join {
         payload: &Value,
     ) -> impl Future<Output = Result<Value>> + Send + use<> {
         let reply = self.topic.push(event, &payload.to_string());
-        let described = format!("{event} on {}", self.topic.name);
+        let description = format!("{event} on {}", self.topic.name);
         async move {
             let reply = timeout(REPLY_TIMEOUT, reply)
                 .await
                 .map_err(|_| "no reply from Muster before the timeout")?
-                .map_err(|_| GONE)?;
-            if reply["status"] == "ok" {
-                return Ok(reply["response"].clone());
+                .map_err(|_| CLOSED_MESSAGE)?;
+            if reply.is_ok() {
+                return Ok(reply.response);
             }
-            Err(format!("{described}: {}", reply["response"]).into())
+            Err(format!("{description}: {}", reply.response).into())
         }
     }
 
     pub async fn next(&mut self) -> Result<Event> {
-        Ok(self.events.recv().await.ok_or(GONE)?)
+        Ok(self.events.recv().await.ok_or(CLOSED_MESSAGE)?)
     }
 
     /// The payload of the next event with this name.

@@ -1,5 +1,5 @@
-//! Which proxy the usual variables name for a URL. All three libraries follow the cases of
-//! `sdk/tests/proxies.json`.
+//! Chooses the proxy for a URL from `HTTP_PROXY`, `HTTPS_PROXY`, `ALL_PROXY` and `NO_PROXY`. All
+//! three libraries are tested against `sdk/tests/proxies.json`.
 //!
 //! hyper-util matches hosts against `NO_PROXY`. The variables are read here, because it prefers
 //! their upper-case names and silently ignores a malformed proxy.
@@ -16,11 +16,11 @@ use http::header::{HeaderMap, HeaderValue, PROXY_AUTHORIZATION};
 use hyper_util::client::proxy::matcher::Matcher;
 use percent_encoding::percent_decode_str;
 
-/// A proxy would look for these on its own machine.
+/// These addresses never use a proxy, which would resolve them to its own machine.
 const LOCAL: &str = "localhost,127.0.0.0/8,0.0.0.0,::1,::";
 
 pub struct Proxy {
-    /// Without the credentials, so errors may show it.
+    /// The proxy's URI without credentials, which is safe to include in errors.
     pub uri: Uri,
     authorization: Option<HeaderValue>,
 }
@@ -37,7 +37,7 @@ pub fn is_tls(uri: &Uri) -> bool {
     uri.scheme_str() == Some("https")
 }
 
-/// An IPv6 address comes without its brackets.
+/// Returns the host and the port. The brackets of an IPv6 address are removed.
 pub fn host_and_port(uri: &Uri) -> (&str, u16) {
     let host = uri.host().unwrap_or_default().trim_matches(['[', ']']);
     (
@@ -50,7 +50,7 @@ pub fn host_and_port(uri: &Uri) -> (&str, u16) {
     clippy::disallowed_methods,
     reason = "every program takes its proxy from the environment"
 )]
-pub fn of_environment(target: &Uri) -> io::Result<Option<Proxy>> {
+pub fn from_environment(target: &Uri) -> io::Result<Option<Proxy>> {
     find(target, &|name| std::env::var(name).ok())
 }
 
@@ -127,7 +127,8 @@ fn normalized(entry: &str, port: u16) -> Option<&str> {
     })
 }
 
-/// The credentials are split off first, because people leave `@` and `#` in a password unescaped.
+/// Parses a proxy URL. The credentials are split off first, because people leave `@` and `#` in
+/// passwords unescaped.
 fn read(value: &str) -> Option<Proxy> {
     let (scheme, rest) = value.split_once("://").unwrap_or(("http", value));
     let (credentials, address) = rest.rsplit_once('@').unwrap_or(("", rest));

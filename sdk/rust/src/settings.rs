@@ -24,7 +24,8 @@ pub fn read_env_file() -> io::Result<Vec<u8>> {
     })
 }
 
-/// The last value that these lines give to a variable, without its quotes or a comment.
+/// Returns the last value that an env file assigns to a variable, without quotes or a trailing
+/// comment.
 #[must_use]
 pub fn value_in(lines: &[u8], name: &str) -> Option<String> {
     let text = charset::decode(lines, None);
@@ -39,11 +40,11 @@ pub fn value_in(lines: &[u8], name: &str) -> Option<String> {
         _ => value.split('#').next()?,
     };
 
-    // A URL, a key or a port ends at a blank. A name does not, and `5 min` must not become five
-    // seconds.
+    // A URL, a key or a port ends at the first space. Names may contain spaces, and a duration such
+    // as `5 min` must not be misread as five seconds.
     let is_word = !name.ends_with("_NAME") && !name.ends_with("_SECONDS");
     let value = if is_word {
-        bare(value).split([' ', '\t', '"', '\'', '#']).next()?
+        unquoted(value).split([' ', '\t', '"', '\'', '#']).next()?
     } else {
         value.trim()
     };
@@ -68,21 +69,21 @@ pub fn url() -> String {
     setting("MUSTER_URL").unwrap_or_else(|| "http://127.0.0.1:4000".into())
 }
 
-/// The variable of this name, or else `MUSTER_KEY`.
+/// Returns the key in the variable `name`, or else in `MUSTER_KEY`.
 pub fn key(name: &str) -> Result<String> {
     setting(name)
         .or_else(|| setting("MUSTER_KEY"))
-        .ok_or_else(|| no_key(name))
+        .ok_or_else(|| missing_key_error(name))
 }
 
-pub(crate) fn no_key(name: &str) -> Error {
+pub(crate) fn missing_key_error(name: &str) -> Error {
     let message =
         format!("Set {name} to an agent key, or run `muster dev` in this folder to create one.");
     Error::coded("unauthenticated", message)
 }
 
-/// Without what comes along when a value is pasted.
-pub(crate) fn bare(value: &str) -> &str {
+/// Removes the whitespace and quotes that often surround a pasted value.
+pub(crate) fn unquoted(value: &str) -> &str {
     value.trim().trim_matches(['"', '\''])
 }
 
@@ -90,8 +91,8 @@ pub(crate) fn is_key(value: &str) -> bool {
     !value.is_empty() && value.bytes().all(|byte| byte.is_ascii_graphic())
 }
 
-/// Trims the URL and adds a missing scheme. That is `http` only for local and private addresses, to
-/// protect the token.
+/// Trims the URL and adds a missing scheme. To protect the token, the added scheme is `http` only
+/// for local and private addresses.
 #[must_use]
 pub fn base_url(base: &str) -> String {
     let base = base.trim().trim_end_matches('/');
@@ -108,12 +109,12 @@ pub fn base_url(base: &str) -> String {
         Some((host, port)) if port.bytes().all(|byte| byte.is_ascii_digit()) => host,
         _ => authority,
     };
-    let is_near = match host.trim_matches(['[', ']']).parse() {
+    let is_private = match host.trim_matches(['[', ']']).parse() {
         Ok(IpAddr::V4(address)) => address.is_loopback() || address.is_private(),
         Ok(IpAddr::V6(address)) => address.is_loopback() || address.is_unique_local(),
         Err(_) => host.eq_ignore_ascii_case("localhost"),
     };
-    format!("{}://{base}", if is_near { "http" } else { "https" })
+    format!("{}://{base}", if is_private { "http" } else { "https" })
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! The signals that ask a program to end.
+//! Listens for SIGTERM and Ctrl-C.
 
 use crate::error::Result;
 

@@ -1,4 +1,4 @@
-//! The frames of a WebSocket to Muster.
+//! Opens a WebSocket to Muster, and reads and writes its frames.
 
 use fastwebsockets::{Frame, OpCode, Payload, Role, WebSocket, WebSocketError};
 use hyper::upgrade::Upgraded;
@@ -7,15 +7,15 @@ use tokio::io::{AsyncWriteExt, Join, ReadHalf, Sink, WriteHalf};
 
 use crate::error::{Error, Result};
 use crate::http_client::{HttpClient, RequestError};
-use crate::limits::{self, INCOMING_BYTES_MAX};
+use crate::limits::{INCOMING_BYTES_MAX, check_size};
 
 type Io = TokioIo<Upgraded>;
 
 /// Why a socket ended, or never opened.
-pub enum Ended {
-    /// Connecting again would not help.
+pub enum SocketEnd {
+    /// The server rejected the credential, so connecting again would not help.
     Refused(Error),
-    /// The session cannot go on.
+    /// The session cannot be resumed.
     Lost(Error),
     /// Muster sent a close frame.
     Closed(u16, String),
@@ -23,20 +23,21 @@ pub enum Ended {
     Cut(Error),
 }
 
-impl From<Error> for Ended {
+impl From<Error> for SocketEnd {
     fn from(error: Error) -> Self {
         Self::Cut(error)
     }
 }
 
-/// A key's function is asked each time, and once more if Muster refuses what it gave.
+/// Opens a socket. If the server rejects a key that came from a key function, this calls the
+/// function again and retries once.
 pub async fn open(
     http: &HttpClient,
     path: &str,
     subprotocol: Option<&str>,
-) -> Result<(Reader, Writer), Ended> {
+) -> Result<(SocketReader, SocketWriter), SocketEnd> {
     match open_once(http, path, subprotocol).await {
-        Err(Ended::Refused(_)) if http.key_fn.is_some() => {}
+        Err(SocketEnd::Refused(_)) if http.key_fn.is_some() => {}
         opened => return opened,
     }
     open_once(http, path, subprotocol).await
@@ -46,7 +47,7 @@ async fn open_once(
     http: &HttpClient,
     path: &str,
     subprotocol: Option<&str>,
-) -> Result<(Reader, Writer), Ended> {
+) -> Result<(SocketReader, SocketWriter), SocketEnd> {
     let no_key = |error: Error| Error::new(format_args!("the `key` function failed: {error}"));
     let http = http.with_current_key().await.map_err(no_key)?;
     let upgraded = http.websocket(path, subprotocol).await;
@@ -54,20 +55,20 @@ async fn open_once(
         RequestError::Refused {
             status: status @ (401 | 403),
             message,
-        } => Ended::Refused(Error::new(format_args!(
+        } => SocketEnd::Refused(Error::new(format_args!(
             "Muster rejected this key ({status} {message})"
         ))),
         RequestError::Refused { status, .. } => {
-            Ended::Cut(WebSocketError::InvalidStatusCode(status).into())
+            SocketEnd::Cut(WebSocketError::InvalidStatusCode(status).into())
         }
-        RequestError::Unreachable { why, .. } => Ended::Cut(Error::new(why)),
-        error => Ended::Cut(error.into()),
+        RequestError::Unreachable { why, .. } => SocketEnd::Cut(Error::new(why)),
+        error => SocketEnd::Cut(error.into()),
     })
 }
 
-pub fn split(upgraded: Io) -> (Reader, Writer) {
-    // fastwebsockets only parses: its writer would make a system call for each frame, and block
-    // reading while it waits.
+pub fn split(upgraded: Io) -> (SocketReader, SocketWriter) {
+    // fastwebsockets is used only for parsing. Its writer would make a system call for each frame,
+    // and would block reading while it waits.
     let (read, write) = tokio::io::split(upgraded);
     let mut socket =
         WebSocket::after_handshake(tokio::io::join(read, tokio::io::sink()), Role::Client);
@@ -75,52 +76,53 @@ pub fn split(upgraded: Io) -> (Reader, Writer) {
     socket.set_auto_pong(false);
     socket.set_max_message_size(INCOMING_BYTES_MAX + 1);
     (
-        Reader {
+        SocketReader {
             socket,
             message: Vec::new(),
         },
-        Writer {
+        SocketWriter {
             io: write,
             buffer: Vec::new(),
         },
     )
 }
 
-pub enum Received {
+pub enum SocketMessage {
     Text(Vec<u8>),
     Ping(Vec<u8>),
 }
 
-pub struct Reader {
+pub struct SocketReader {
     socket: WebSocket<Join<ReadHalf<Io>, Sink>>,
     message: Vec<u8>,
 }
 
-impl Reader {
-    /// Not cancel-safe: whoever drops this future must drop the socket.
-    pub async fn next(&mut self) -> Result<Received, Ended> {
+impl SocketReader {
+    /// Returns the next message. This is not cancel-safe: a caller that drops the future must also
+    /// drop the socket.
+    pub async fn next(&mut self) -> Result<SocketMessage, SocketEnd> {
         loop {
             let frame = self.socket.read_frame().await.map_err(Error::new)?;
             match frame.opcode {
                 OpCode::Pong => {}
-                OpCode::Ping => return Ok(Received::Ping(frame.payload.to_vec())),
+                OpCode::Ping => return Ok(SocketMessage::Ping(frame.payload.to_vec())),
                 OpCode::Close => {
                     let parts = frame.payload.split_first_chunk();
                     let (code, reason) = parts.map_or((1005, &[][..]), |(code, rest)| {
                         (u16::from_be_bytes(*code), rest)
                     });
-                    return Err(Ended::Closed(
+                    return Err(SocketEnd::Closed(
                         code,
                         String::from_utf8_lossy(reason).into_owned(),
                     ));
                 }
                 OpCode::Text | OpCode::Binary | OpCode::Continuation => {
                     let bytes = self.message.len() + frame.payload.len();
-                    limits::check("Muster's frame", bytes, INCOMING_BYTES_MAX)
-                        .map_err(Ended::Lost)?;
+                    check_size("Muster's frame", bytes, INCOMING_BYTES_MAX)
+                        .map_err(SocketEnd::Lost)?;
                     self.message.extend_from_slice(&frame.payload);
                     if frame.fin {
-                        return Ok(Received::Text(std::mem::take(&mut self.message)));
+                        return Ok(SocketMessage::Text(std::mem::take(&mut self.message)));
                     }
                 }
             }
@@ -129,12 +131,12 @@ impl Reader {
 }
 
 /// Gathers frames for one write.
-pub struct Writer {
+pub struct SocketWriter {
     io: WriteHalf<Io>,
     buffer: Vec<u8>,
 }
 
-impl Writer {
+impl SocketWriter {
     pub fn text(&mut self, text: &[u8]) {
         self.add(Frame::text(Payload::Borrowed(text)));
     }

@@ -1,5 +1,5 @@
-//! Reads a node's server-sent events. It relies on their form: LF line ends and one line of JSON
-//! per event.
+//! Reads server-sent events from Muster. This is not a general parser: it expects LF line endings
+//! and one line of JSON per event.
 
 use std::time::Duration;
 
@@ -26,7 +26,7 @@ pub struct Events {
 }
 
 impl Events {
-    /// The headers that ask for the events after an id.
+    /// Returns the request headers for a stream that resumes after the given event id.
     pub(crate) fn headers(after: &str) -> [(&str, &str); 2] {
         [("accept", "text/event-stream"), ("last-event-id", after)]
     }

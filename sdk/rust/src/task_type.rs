@@ -1,14 +1,15 @@
-//! A capability with the types of its input and output, which a worker and its callers share.
+//! Declares the input and output types of a capability, so that a worker and its callers can share
+//! them.
 
 use std::marker::PhantomData;
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use serde_json::{Value, json};
 
-use crate::client::{Client, Conversation, Scheduling, Submission, items, text};
-use crate::error::{Error, Result};
-use crate::worker::{Call, Defer, Post, Start, Task};
+use crate::client::{Client, Conversation, Scheduling, Submission};
+use crate::error::Result;
+use crate::typed_values::decode_input;
+use crate::worker::{Call, Defer, HandlerOptions, Post, Start, Task, Worker};
 
 /// Declares the `Input` and `Output` types of a capability.
 ///
@@ -90,129 +91,23 @@ impl<Input: Serialize, Output> TaskType<Input, Output> {
     }
 }
 
-/// The error names the field.
-pub(crate) fn decode<T: DeserializeOwned>(code: &str, what: &str, value: &Value) -> Result<T> {
-    serde_path_to_error::deserialize(value).map_err(|error| {
-        let path = error.path().to_string();
-        let why = error.inner().to_string();
-        let missing = why
-            .strip_prefix("missing field `")
-            .and_then(|rest| rest.strip_suffix('`'));
-        let field: Vec<&str> = Some(path.as_str())
-            .filter(|path| *path != ".")
-            .into_iter()
-            .chain(missing)
-            .collect();
-
-        let field = field.join(".");
-        let place = if field.is_empty() {
-            String::new()
-        } else {
-            format!(" at {field}")
-        };
-
-        Error::coded(code, format!("{what} is invalid{place}: {why}"))
-            .with_details(json!({ "field": field }))
-            .into_fatal()
-    })
-}
-
-/// A handler that returns nothing has its text for a result, which a caller that expects nothing
-/// ignores.
-pub(crate) fn decode_output<T: DeserializeOwned>(output: Value) -> Result<T> {
-    let decode = |value: &Value| decode("invalid_output", "the task's output", value);
-    decode(&output).or_else(|error| {
-        if output.is_string() {
-            decode(&Value::Null).map_err(|_| error)
-        } else {
-            Err(error)
-        }
-    })
-}
-
-fn has_only(input: &Value, names: &[&str]) -> bool {
-    input
-        .as_object()
-        .is_some_and(|fields| fields.keys().all(|name| names.contains(&name.as_str())))
-}
-
-fn is_message(input: &Value) -> bool {
-    input["message"]["parts"].is_array()
-        && has_only(input, &["text", "message", "options", "context"])
-}
-
-fn is_text(input: &Value) -> bool {
-    input["text"].is_string() && has_only(input, &["text", "options"])
-}
-
-/// `None` unless the text is an object or an array.
-fn json_in(text: &str) -> Option<Value> {
-    let text = text.trim_start_matches('\u{feff}');
-    serde_json::from_str::<Value>(text)
-        .ok()
-        .filter(|value| value.is_object() || value.is_array())
-}
-
-pub(crate) fn as_message(input: Value) -> Value {
-    json!({ "parts": [{ "type": "data", "name": "input", "data": input }] })
-}
-
-/// The input itself, or a message with it if it would be misread or would get the options among its
-/// fields.
-pub(crate) fn as_task_input(input: Value, has_options: bool) -> Value {
-    let is_ambiguous =
-        is_message(&input) || is_text(&input) && json_in(text(&input["text"])).is_some();
-    if is_ambiguous || has_options {
-        json!({ "message": as_message(input) })
-    } else {
-        input
+impl Worker {
+    /// Like [`Self::task_with`], but the handler also receives the deserialized input. A task with
+    /// an invalid input fails without retrying.
+    pub fn typed_task<Input, Output, F>(
+        self,
+        task_type: TaskType<Input, Output>,
+        options: HandlerOptions,
+        handler: impl Fn(Task, Input) -> F + Send + Sync + 'static,
+    ) -> Self
+    where
+        Input: DeserializeOwned,
+        Output: Serialize,
+        F: Future<Output = Result<Output>> + Send + 'static,
+    {
+        self.task_with(task_type.capability, options, move |task| {
+            let running = decode_input(task.input()).map(|input| handler(task, input));
+            async move { running?.await }
+        })
     }
 }
-
-/// A form that is read alike in a plain task and in a schedule's turn, where only a text keeps its
-/// options.
-pub(crate) fn as_scheduled_input(input: Value, is_typed: bool, has_options: bool) -> Result<Value> {
-    let is_document = input.is_object() || input.is_array();
-    if is_typed && is_document && (has_options || is_message(&input) || is_text(&input)) {
-        return Ok(Value::String(input.to_string()));
-    }
-    if has_options && !input.is_string() && !is_text(&input) {
-        let message = "this schedule sends its input to a conversation, so `options` requires a string input. Pass a \
-         string, or call without_conversation() instead";
-        return Err(Error::coded("invalid_payload", message));
-    }
-    Ok(input)
-}
-
-/// Reads a typed input. A turn has it in its first `data` part, and a person may have typed it as
-/// text.
-pub(crate) fn decode_input<T: DeserializeOwned>(input: &Value) -> Result<T> {
-    let decode = |value: &Value| decode::<T>("invalid_input", "the input", value);
-    let is_message = is_message(input);
-    let mut parts = items(&input["message"]["parts"]).iter();
-    if let Some(part) = parts.find(|part| is_message && part["type"] == "data") {
-        return decode(&part["data"]);
-    }
-    if !is_message && !is_text(input) {
-        return decode(input);
-    }
-
-    let typed = text(&input["text"]);
-    let as_field = if is_message {
-        json!({ "text": typed })
-    } else {
-        input.clone()
-    };
-
-    let json = json_in(typed);
-    decode(json.as_ref().unwrap_or(&as_field)).or_else(|error| {
-        if error.details()["field"] == "text" && json.is_some_and(|json| json.get("text").is_none())
-        {
-            return decode(&as_field);
-        }
-        decode(&typed.into()).map_err(|_| error)
-    })
-}
-
-#[cfg(test)]
-mod tests;

@@ -11,91 +11,47 @@
 //! # Ok(()) }
 //! ```
 
-pub(crate) mod api;
-pub(crate) mod attachments;
-pub(crate) mod channel;
-mod conversation;
-mod discovery;
-mod disk;
-pub(crate) mod file;
-pub(crate) mod fleet;
+// Each module uses only the modules that are listed above it.
+pub(crate) mod transport;
+
+mod base;
+
+pub(crate) mod files;
+
 pub(crate) mod history;
-mod media_types;
-mod presence;
-mod questions;
-mod rules;
-pub(crate) mod schedules;
-mod selection;
-pub(crate) mod submission;
-pub(crate) mod targets;
-mod task;
-pub(crate) mod transfers;
-mod upload;
+
+pub(crate) mod tasks;
+
+pub(crate) mod agents;
 
 use std::marker::PhantomData;
-use std::sync::Arc;
 use std::time::Duration;
 
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use self::api::Api;
-pub use self::api::FileStream;
-pub use self::attachments::HistoryFiles;
-pub use self::conversation::Conversation;
-use self::discovery::Search;
-pub use self::discovery::{DiscoveredAgent, Discovery};
-pub use self::file::File;
-pub use self::fleet::{Analytics, Balance, Team};
-pub use self::history::{History, HistoryMessage};
-pub use self::presence::{AgentChange, AgentWatch};
-pub use self::questions::OpenQuestion;
-pub use self::schedules::Scheduling;
-pub use self::selection::BulkResult;
-pub use self::submission::Submission;
-pub use self::targets::{Deal, Target};
-pub use self::task::{Parts, TaskHandle, TextStream};
-pub use self::upload::Upload;
+use self::agents::discovery::Search;
+pub use self::agents::discovery::{DiscoveredAgent, Discovery};
+pub use self::agents::methods::{Analytics, Balance, Team};
+pub use self::agents::presence::{AgentChange, AgentWatch};
+pub use self::base::Client;
+pub use self::files::file::File;
+pub use self::files::streams::FileStream;
+pub use self::files::upload::Upload;
+pub use self::history::History;
+pub use self::history::attachments::HistoryFiles;
+pub use self::history::message::HistoryMessage;
+pub use self::tasks::conversation::Conversation;
+pub use self::tasks::handle::{Parts, TaskHandle, TextStream};
+pub use self::tasks::questions::OpenQuestion;
+pub use self::tasks::schedules::Scheduling;
+pub use self::tasks::selection::BulkResult;
+pub use self::tasks::submission::Submission;
+pub use self::tasks::targets::{Deal, Target};
+use self::transport::responses::parse_response;
 use crate::error::{Error, Result};
-use crate::key::KeyFn;
-use crate::settings;
-
-const KEY_NAME: &str = "MUSTER_CLIENT_KEY";
-
-/// Submits tasks and reads their results. The client retries requests while the server is
-/// unavailable. Errors from the server have a [code](Error::code).
-#[derive(Clone)]
-pub struct Client {
-    api: Arc<Api>,
-}
 
 impl Client {
-    /// Creates a client that uses an agent key or an end-user token.
-    pub fn new(url: &str, key: &str) -> Result<Self> {
-        Ok(Self {
-            api: Api::new(url, key, KEY_NAME)?,
-        })
-    }
-
-    /// Creates a client for a token that expires. The client calls `key` for each request and
-    /// stream, and calls it again if the server rejects the token.
-    pub fn with_key_fn<F>(url: &str, key: impl Fn() -> F + Send + Sync + 'static) -> Result<Self>
-    where
-        F: Future<Output = Result<String>> + Send + 'static,
-    {
-        Ok(Self {
-            api: Api::with_key_fn(url, KeyFn::new(key))?,
-        })
-    }
-
-    /// Creates a client from `MUSTER_URL` and `MUSTER_CLIENT_KEY`, which are read from the
-    /// environment or from `./.env`.
-    ///
-    /// If `MUSTER_CLIENT_KEY` is not set, the client uses `MUSTER_KEY`.
-    pub fn from_env() -> Result<Self> {
-        Self::new(&settings::url(), &settings::key(KEY_NAME)?)
-    }
-
     /// Builds a task for a capability name, an agent id or a DID. Await the result to submit the
     /// task.
     pub fn submit(&self, target: &str, input: impl Serialize) -> Submission {
@@ -195,26 +151,15 @@ impl Client {
                     format!("{advice} The server responded: {error}"),
                 ))
             }
-            issued => Ok(text(&issued?["token"]).to_owned()),
+            response => {
+                let issued: IssuedToken = parse_response("a token", response?)?;
+                Ok(issued.token)
+            }
         }
     }
 }
 
-pub(crate) fn text(value: &Value) -> &str {
-    value.as_str().unwrap_or_default()
-}
-
-pub(crate) fn items(value: &Value) -> &[Value] {
-    value.as_array().map_or(&[], Vec::as_slice)
-}
-
-/// A string as it is, and anything else as JSON.
-pub(crate) fn as_text(value: &Value) -> String {
-    value
-        .as_str()
-        .map_or_else(|| value.to_string(), str::to_owned)
-}
-
-pub(crate) fn random_key() -> String {
-    format!("{:032x}", rand::random::<u128>())
+#[derive(Deserialize)]
+struct IssuedToken {
+    token: String,
 }

@@ -1,15 +1,33 @@
-//! The trait that agents implement.
+//! The [`Agent`] trait, and the [`Context`] that its hooks receive. Each refers to the other, so
+//! they share this file. The context's methods for state, timers and SQL are in `state`,
+//! `scheduling` and `sql`.
 
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::fmt::Display;
 use std::future::ready;
+use std::mem::take;
+use std::sync::{Arc, Weak};
 
+use parking_lot::{Mutex, ReentrantMutex};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
+use tokio_util::sync::CancellationToken;
 
-use crate::{
-    Admission, Args, Closed, Connection, Context, Error, Message, Request, Response, Result,
-    Source, Stream, Task, TaskStream, Timer, Upgrade,
-};
+use super::call::{Args, ReplyStream, Stream};
+use super::caller::Caller;
+use super::connection::{Admission, Closed, Connection, InboxSender, InstanceInput, Upgrade};
+#[cfg(feature = "sql")]
+use super::database::Database;
+use super::frame::{IncomingFrame, LazyJson, ListedConnection, OutgoingFrame};
+use super::http::{Request, Response};
+use super::message::Message;
+use super::remote::{Remote, Route};
+use super::sender::{InstanceSender, KeepAlive};
+use super::task::{Task, TaskStream};
+use super::timer::Timer;
+use crate::error::{Error, Result};
 
 /// The behaviour of a hosted agent.
 ///
@@ -192,5 +210,311 @@ pub trait Agent: Send + Sync + Sized + 'static {
         source: Source<'_>,
     ) -> impl Future<Output = Result> + Send {
         ready(Ok(()))
+    }
+}
+
+/// The origin of a state change.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Source<'a> {
+    /// The agent's own code.
+    Server,
+    /// A client that called `setState`.
+    Client(&'a Connection),
+}
+
+/// The data that all contexts of one instance share.
+pub struct InstanceData<A: Agent> {
+    /// The reference is weak, because an agent may store a context in itself.
+    pub agent: Weak<A>,
+    pub state: Mutex<Arc<A::State>>,
+    /// The state and the database share one lock, so that a change of one can be nested in a change
+    /// of the other without a deadlock.
+    pub writing: ReentrantMutex<WriteGuards>,
+    pub connections: Mutex<BTreeMap<u64, Connection>>,
+    sender: Arc<InstanceSender>,
+    inbox: InboxSender,
+    class: String,
+    name: String,
+    props: LazyJson,
+}
+
+/// Each cell is borrowed while its value is being changed, so that a nested change fails with an
+/// error.
+pub struct WriteGuards {
+    pub state: RefCell<()>,
+    #[cfg(feature = "sql")]
+    pub database: RefCell<Database>,
+}
+
+/// Describes the event for which a context was created.
+#[derive(Clone, Default)]
+pub struct EventCause {
+    pub connection: Option<Connection>,
+    pub reply_stream: Option<Arc<ReplyStream>>,
+    pub caller: Option<Caller>,
+    /// The calling instance, as `class/name`.
+    pub from: Option<String>,
+    /// The nesting depth of calls between agents.
+    pub level: u32,
+    /// Whether the event is being redelivered.
+    pub again: bool,
+}
+
+/// Gives a hook access to its instance. You can move clones to other Tokio tasks. After the
+/// instance has stopped on this host, all writes and sends through the context fail.
+pub struct Context<A: Agent> {
+    pub(crate) shared: Arc<InstanceData<A>>,
+    pub(crate) cause: EventCause,
+}
+
+impl<A: Agent> Clone for Context<A> {
+    fn clone(&self) -> Self {
+        self.caused_by(self.cause.clone())
+    }
+}
+
+impl<A: Agent> Context<A> {
+    /// Returns the class name as it appears in URLs.
+    #[must_use]
+    pub fn class(&self) -> &str {
+        &self.shared.class
+    }
+
+    /// The instance's name.
+    #[must_use]
+    pub fn name(&self) -> &str {
+        &self.shared.name
+    }
+
+    /// Returns the props that the caller set with [`Remote::props`] when it woke the instance, if
+    /// any.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the props do not match the requested type.
+    pub fn props<T: DeserializeOwned>(&self) -> Result<Option<T>> {
+        self.shared.props.read()
+    }
+
+    /// The client that caused this event.
+    #[must_use]
+    pub const fn connection(&self) -> Option<&Connection> {
+        self.cause.connection.as_ref()
+    }
+
+    /// Returns the identity of the client that caused this event, if the class requires a
+    /// credential.
+    #[must_use]
+    pub fn caller(&self) -> Option<&Caller> {
+        self.cause
+            .caller
+            .as_ref()
+            .or_else(|| self.connection()?.caller())
+    }
+
+    /// The instance that makes this call, as `class/name`.
+    #[must_use]
+    pub fn calling_agent(&self) -> Option<&str> {
+        self.cause.from.as_deref().filter(|from| !from.is_empty())
+    }
+
+    /// Returns whether this event is being redelivered. An earlier run of the instance may have
+    /// partly handled the event.
+    #[must_use]
+    pub const fn is_again(&self) -> bool {
+        self.cause.again
+    }
+
+    /// The open connections.
+    #[must_use]
+    pub fn connections(&self) -> Vec<Connection> {
+        self.connections_where(|_| true)
+    }
+
+    /// Returns the open connections to which `admit` assigned this tag.
+    #[must_use]
+    pub fn tagged(&self, tag: &str) -> Vec<Connection> {
+        self.connections_where(|connection| connection.has_tag(tag))
+    }
+
+    /// Returns the open connections with this id. After a client reconnects, there can be two
+    /// connections until Muster detects that the old connection is dead.
+    #[must_use]
+    pub fn connections_with_id(&self, id: &str) -> Vec<Connection> {
+        self.connections_where(|connection| connection.id() == id)
+    }
+
+    /// Sends a message to all clients.
+    ///
+    /// # Errors
+    ///
+    /// Fails for the same reasons as [`Connection::try_send`].
+    pub fn broadcast(&self, message: impl Into<Message>) -> Result {
+        self.broadcast_except(message, [])
+    }
+
+    /// Sends a message to all clients except the given connections.
+    ///
+    /// # Errors
+    ///
+    /// Fails for the same reasons as [`Connection::try_send`].
+    pub fn broadcast_except<'a>(
+        &self,
+        message: impl Into<Message>,
+        except: impl IntoIterator<Item = &'a Connection>,
+    ) -> Result {
+        let except: Vec<u64> = except.into_iter().map(Connection::number).collect();
+        self.sender().send_message(
+            OutgoingFrame::new("send")
+                .with("to", "*")
+                .with("except", except),
+            &message.into(),
+        )
+    }
+
+    /// Waits until Muster has caught up with the data that this host sent. If you keep sending
+    /// without waiting, sends fail when 64 MiB are buffered.
+    pub async fn ready(&self) {
+        self.sender().link.wait_for_capacity().await;
+    }
+
+    /// Returns a handle for an instance of any class in the same account. The instance can run on
+    /// any host.
+    pub fn agent(&self, class: &str, name: &str) -> Remote {
+        Remote::new(
+            Route::Instance(self.sender().clone()),
+            self.cause.level + 1,
+            class,
+            name,
+        )
+    }
+
+    /// Runs background work that continues after this hook returns.
+    ///
+    /// The work keeps the instance in memory, and has a few seconds to finish when the instance
+    /// stops. Errors are passed to `on_error`. The work is lost if the host dies, so use
+    /// [`Context::queue`] for work that must survive a crash.
+    pub fn spawn(&self, work: impl Future<Output = Result> + Send + 'static) {
+        let job = InstanceInput::Job(self.cause.connection.clone(), Box::pin(work));
+        self.shared.inbox.post(job);
+    }
+
+    /// Keeps the instance awake until the guard is dropped.
+    pub fn keep_alive(&self) -> KeepAlive {
+        KeepAlive::new(self.sender().clone())
+    }
+
+    /// Waits until the instance is asked to stop. Use this method to end long-running work
+    /// gracefully.
+    pub async fn stopping(&self) {
+        self.sender().stopping.cancelled().await;
+    }
+
+    /// Waits until the current call, request or task is cancelled, or until the instance has
+    /// stopped.
+    pub async fn cancelled(&self) {
+        self.cancellation().cancelled().await;
+    }
+
+    /// Whether [`Context::cancelled`] would return at once.
+    #[must_use]
+    pub fn is_cancelled(&self) -> bool {
+        self.cancellation().is_cancelled()
+    }
+
+    /// Deletes the state, database and timers of the instance. Then closes its connections with
+    /// code 1001 and stops it.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the instance has already stopped.
+    pub async fn destroy(&self) -> Result {
+        self.sender()
+            .ask(OutgoingFrame::ask("delete"))
+            .await
+            .map(drop)
+    }
+
+    /// Creates the root context of an instance from its `start` frame. `load_state` is called after
+    /// the database has been read.
+    pub(crate) fn new(
+        agent: &Arc<A>,
+        sender: Arc<InstanceSender>,
+        inbox: InboxSender,
+        start: &mut IncomingFrame,
+        load_state: fn(&A, &InstanceSender, &LazyJson) -> Result<A::State>,
+    ) -> Result<Self> {
+        let writing = WriteGuards {
+            state: RefCell::new(()),
+            #[cfg(feature = "sql")]
+            database: RefCell::new(Database::new(take(&mut start.put))?),
+        };
+        let state = load_state(agent, &sender, &start.state)?;
+
+        let shared = InstanceData {
+            agent: Arc::downgrade(agent),
+            state: Mutex::new(Arc::new(state)),
+            writing: ReentrantMutex::new(writing),
+            connections: Mutex::default(),
+            sender,
+            inbox,
+            class: take(&mut start.class),
+            name: take(&mut start.name),
+            props: take(&mut start.props),
+        };
+
+        let context = Self {
+            shared: Arc::new(shared),
+            cause: EventCause::default(),
+        };
+        context.add_connections(take(&mut start.list));
+        Ok(context)
+    }
+
+    pub(crate) fn caused_by(&self, cause: EventCause) -> Self {
+        Self {
+            shared: self.shared.clone(),
+            cause,
+        }
+    }
+
+    pub(crate) fn sender(&self) -> &Arc<InstanceSender> {
+        &self.shared.sender
+    }
+
+    pub(crate) fn log(&self, line: impl Display) {
+        (self.sender().log)(&format!("{}/{}: {line}", self.class(), self.name()));
+    }
+
+    pub(crate) fn add_connections(&self, list: Vec<ListedConnection>) {
+        let mut connections = self.shared.connections.lock();
+        for listed in list {
+            connections.entry(listed.c).or_insert_with(|| {
+                Connection::new(self.sender().clone(), self.shared.inbox.clone(), listed)
+            });
+        }
+    }
+
+    pub(crate) fn remove_connection(&self, number: u64) -> Option<Connection> {
+        let connection = self.shared.connections.lock().remove(&number)?;
+        connection.mark_closed();
+        Some(connection)
+    }
+
+    fn connections_where(&self, is_selected: impl Fn(&Connection) -> bool) -> Vec<Connection> {
+        self.shared
+            .connections
+            .lock()
+            .values()
+            .filter(|connection| connection.is_open() && is_selected(connection))
+            .cloned()
+            .collect()
+    }
+
+    fn cancellation(&self) -> &CancellationToken {
+        self.cause
+            .reply_stream
+            .as_ref()
+            .map_or(&self.sender().ended, |reply_stream| &reply_stream.cancelled)
     }
 }

@@ -1,4 +1,4 @@
-//! Calls: their arguments, and answers that go out in parts.
+//! The arguments of a method call, and the stream on which its reply is sent in chunks.
 
 use std::sync::Arc;
 
@@ -7,14 +7,14 @@ use serde::de::DeserializeOwned;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use super::frame::{Json, Outgoing};
+use super::frame::{LazyJson, OutgoingFrame};
 use super::limits::BODY_AHEAD_BYTES;
-use super::outlet::Outlet;
+use super::sender::InstanceSender;
 use crate::error::{Error, Result};
 
 /// The arguments of a call: a JSON list.
 #[derive(Clone, Debug)]
-pub struct Args(pub(crate) Json);
+pub struct Args(pub(crate) LazyJson);
 
 impl Args {
     /// Deserializes the arguments into a tuple, such as `(String,)`, or into a `Vec`.
@@ -30,7 +30,7 @@ impl Args {
 }
 
 /// Sends chunks to the caller of a method. The stream ends when the method returns.
-pub struct Stream(pub(crate) Arc<Flow>);
+pub struct Stream(pub(crate) Arc<ReplyStream>);
 
 impl Stream {
     /// Sends a chunk without waiting. If you send megabytes of data, await
@@ -42,46 +42,50 @@ impl Stream {
     /// cannot be serialized.
     pub fn send(&self, chunk: impl Serialize) -> Result {
         self.0
-            .send(Outgoing::part(self.0.event).with("value", chunk))
+            .send(OutgoingFrame::part(self.0.event).with("value", chunk))
     }
 }
 
-/// The way back to whoever waits for a call, a request or a task.
-pub struct Flow {
-    pub outlet: Arc<Outlet>,
+/// Sends the reply to one call, HTTP request or task in chunks, with flow control and cancellation.
+pub struct ReplyStream {
+    pub sender: Arc<InstanceSender>,
+    /// The number of the event that is being replied to.
     pub event: u64,
     pub cancelled: CancellationToken,
-    taken: watch::Sender<u64>,
+    /// The number of bytes that the reader has consumed.
+    consumed_bytes: watch::Sender<u64>,
 }
 
-impl Flow {
-    pub fn new(outlet: &Arc<Outlet>, event: u64) -> Arc<Self> {
+impl ReplyStream {
+    pub fn new(sender: &Arc<InstanceSender>, event: u64) -> Arc<Self> {
         Arc::new(Self {
-            outlet: outlet.clone(),
+            sender: sender.clone(),
             event,
-            cancelled: outlet.ended.child_token(),
-            taken: watch::Sender::new(0),
+            cancelled: sender.ended.child_token(),
+            consumed_bytes: watch::Sender::new(0),
         })
     }
 
-    pub fn send(&self, part: Outgoing) -> Result {
+    pub fn send(&self, part: OutgoingFrame) -> Result {
         if self.cancelled.is_cancelled() {
             return Err(Error::new("Cancelled"));
         }
-        self.outlet.send(part)
+        self.sender.send(part)
     }
 
-    pub fn add_taken(&self, bytes: u64) {
-        self.taken.send_modify(|taken| *taken += bytes);
+    pub fn add_consumed(&self, bytes: u64) {
+        self.consumed_bytes
+            .send_modify(|consumed_bytes| *consumed_bytes += bytes);
     }
 
-    /// Waits until the reader is close enough behind `sent` bytes, and the link has room.
+    /// Waits until the reader has consumed enough of the `sent` bytes, and the link's send buffer
+    /// has capacity.
     pub async fn wait_for_reader(&self, sent: u64) {
         let _ = self
-            .taken
+            .consumed_bytes
             .subscribe()
-            .wait_for(|taken| sent < taken + BODY_AHEAD_BYTES)
+            .wait_for(|consumed_bytes| sent < consumed_bytes + BODY_AHEAD_BYTES)
             .await;
-        self.outlet.link.wait_for_room().await;
+        self.sender.link.wait_for_capacity().await;
     }
 }

@@ -1,4 +1,4 @@
-//! A class of agents: its name, its options, and how an instance is made.
+//! A class of hosted agents: its name, its options, and the function that starts an instance.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -7,9 +7,10 @@ use futures_util::future::BoxFuture;
 use serde_json::{Value, json};
 
 use super::agent::Agent;
-use super::frame::Incoming;
+use super::connection::InstanceInbox;
+use super::frame::IncomingFrame;
 use super::instance;
-use super::outlet::{Inbox, Outlet};
+use super::sender::InstanceSender;
 
 /// Specifies who can access the instances of a class.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -65,7 +66,9 @@ impl Default for Options {
     }
 }
 
-type Start = dyn Fn(Box<Incoming>, Arc<Outlet>, Inbox) -> BoxFuture<'static, ()> + Send + Sync;
+type Start = dyn Fn(Box<IncomingFrame>, Arc<InstanceSender>, InstanceInbox) -> BoxFuture<'static, ()>
+    + Send
+    + Sync;
 
 pub struct Class {
     pub name: String,
@@ -80,18 +83,18 @@ impl Class {
         make: impl Fn(&str) -> A + Send + Sync + 'static,
     ) -> Self {
         let make = Arc::new(make);
-        // Zero would spin, and `Duration::MAX` overflows a deadline.
+        // A zero duration would cause a busy loop, and `Duration::MAX` would overflow a deadline.
         let sleep_after = options.sleep_after.clamp(
             Duration::from_millis(10),
             Duration::from_secs(u32::MAX.into()),
         );
 
-        let start: Box<Start> = Box::new(move |start, outlet, inbox| {
+        let start: Box<Start> = Box::new(move |start, sender, inbox| {
             Box::pin(instance::run(
                 make.clone(),
                 sleep_after,
                 start,
-                outlet,
+                sender,
                 inbox,
             ))
         });
@@ -103,7 +106,7 @@ impl Class {
         }
     }
 
-    /// The class's entry in `hello`.
+    /// Returns the class's entry in the `hello` frame.
     pub fn announcement(&self) -> Value {
         let Options {
             again,
@@ -128,7 +131,7 @@ impl Class {
     }
 }
 
-/// A class as URLs and `start` spell it.
+/// Converts a class name to the spelling that URLs and `start` frames use.
 fn kebab_case(name: &str) -> String {
     if name == name.to_uppercase() && name != name.to_lowercase() {
         return name.to_lowercase().replace('_', "-");

@@ -1,34 +1,25 @@
-//! A client, as an agent's code sees it. The socket is Muster's: it stays open whatever becomes of
-//! this process.
+//! A client's connection, as an agent's code sees it. Muster owns the socket, so it stays open even
+//! if this process exits.
 
 use std::fmt;
 use std::sync::Arc;
 
+use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
+use serde::Serialize;
 use serde::de::DeserializeOwned;
-use serde::{Deserialize, Serialize};
+use tokio::sync::mpsc::{self, UnboundedReceiver, UnboundedSender};
 
-use super::frame::{Json, Listed, Outgoing};
-use super::http::{Headers, find_header, find_query};
+use super::caller::Caller;
+use super::frame::{IncomingFrame, LazyJson, ListedConnection, OutgoingFrame};
+use super::headers::{Headers, find_header, find_query};
 use super::limits::{
-    self, CLOSE_REASON_BYTES_MAX, CONNECTION_STATE_BYTES_MAX, TAG_CHARS_MAX, TAGS_MAX,
+    CLOSE_REASON_BYTES_MAX, CONNECTION_STATE_BYTES_MAX, TAG_CHARS_MAX, TAGS_MAX, truncate,
 };
 use super::message::Message;
-use super::outlet::{Input, Outlet};
+use super::sender::InstanceSender;
 use crate::error::{Error, Result};
-
-/// The identity of an authenticated client. It is available in classes that use
-/// [`Access::Credential`](crate::Access::Credential).
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct Caller {
-    /// The id of the agent that the credential represents.
-    pub agent_id: Option<String>,
-    /// The id of the user who owns the credential.
-    pub user_id: Option<String>,
-    /// The scopes that the credential grants.
-    pub scopes: Vec<String>,
-}
+use crate::limits::check_size;
 
 /// The request with which a client connected.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -85,25 +76,66 @@ pub struct Closed {
     pub clean: bool,
 }
 
-struct Inner {
-    outlet: Arc<Outlet>,
+/// An item in an instance's inbox.
+pub enum InstanceInput {
+    Frame(Box<IncomingFrame>),
+    /// Background work. Its error is passed to `on_error`, together with the connection that caused
+    /// the work.
+    Job(Option<Connection>, BoxFuture<'static, Result>),
+}
+
+/// The queue that an instance's Tokio task reads.
+pub struct InstanceInbox {
+    pub sender: InboxSender,
+    pub receiver: UnboundedReceiver<InstanceInput>,
+}
+
+impl InstanceInbox {
+    pub fn new() -> Self {
+        #[allow(
+            clippy::disallowed_methods,
+            reason = "Muster bounds an instance's unfinished events"
+        )]
+        let (sender, receiver) = mpsc::unbounded_channel();
+        Self {
+            sender: InboxSender(sender),
+            receiver,
+        }
+    }
+}
+
+#[derive(Clone)]
+pub struct InboxSender(UnboundedSender<InstanceInput>);
+
+impl InboxSender {
+    /// Queues an input. It is dropped if the instance has stopped.
+    pub fn post(&self, input: InstanceInput) {
+        let _ = self.0.send(input);
+    }
+}
+
+struct ConnectionData {
+    sender: Arc<InstanceSender>,
+    inbox: InboxSender,
     number: u64,
     id: String,
     url: String,
     caller: Option<Caller>,
-    /// Held while a change is sent, so that Muster ends with the same values.
-    status: Mutex<Status>,
+    /// The lock is held while a change is sent, so that Muster receives changes in the same order
+    /// as they were made.
+    status: Mutex<ConnectionStatus>,
 }
 
-struct Status {
+struct ConnectionStatus {
     admission: Admission,
-    state: Json,
+    state: LazyJson,
     open: bool,
 }
 
-impl Status {
-    /// Muster greets a client at the first `connection` frame, so changes wait until it is admitted
-    /// and has its id as a tag.
+impl ConnectionStatus {
+    /// Returns whether changes are sent to Muster. Muster greets the client at the first
+    /// `connection` frame, so none is sent before the client is admitted. Admission adds the
+    /// connection's id as a tag.
     fn sends_changes(&self) -> bool {
         self.open && !self.admission.tags.is_empty()
     }
@@ -112,11 +144,15 @@ impl Status {
 /// The connection of one client. Clones refer to the same connection. Its tags, flags and state are
 /// preserved when the instance sleeps or its host dies.
 #[derive(Clone)]
-pub struct Connection(Arc<Inner>);
+pub struct Connection(Arc<ConnectionData>);
 
 impl Connection {
-    pub(crate) fn new(outlet: Arc<Outlet>, listed: Listed) -> Self {
-        let Listed {
+    pub(crate) fn new(
+        sender: Arc<InstanceSender>,
+        inbox: InboxSender,
+        listed: ListedConnection,
+    ) -> Self {
+        let ListedConnection {
             c,
             id,
             url,
@@ -127,7 +163,7 @@ impl Connection {
             caller,
         } = listed;
 
-        let status = Mutex::new(Status {
+        let status = Mutex::new(ConnectionStatus {
             admission: Admission {
                 tags,
                 readonly,
@@ -137,8 +173,9 @@ impl Connection {
             open: true,
         });
 
-        Self(Arc::new(Inner {
-            outlet,
+        Self(Arc::new(ConnectionData {
+            sender,
+            inbox,
             number: c,
             id,
             url,
@@ -210,7 +247,7 @@ impl Connection {
         status.admission.readonly = readonly;
         if status.sends_changes() {
             self.0
-                .outlet
+                .sender
                 .notify(self.frame("connection").with("readonly", readonly));
         }
     }
@@ -219,10 +256,10 @@ impl Connection {
     /// [`Agent::on_error`](crate::Agent::on_error).
     pub fn send(&self, message: impl Into<Message>) {
         if let Err(error) = self.try_send(message) {
-            self.0.outlet.post(Input::Job(
-                Some(self.clone()),
-                Box::pin(async { Err(error) }),
-            ));
+            let report = Box::pin(async { Err(error) });
+            self.0
+                .inbox
+                .post(InstanceInput::Job(Some(self.clone()), report));
         }
     }
 
@@ -236,8 +273,8 @@ impl Connection {
         if !self.is_open() {
             return Ok(());
         }
-        self.0.outlet.send_message(
-            Outgoing::new("send").with("to", self.0.number),
+        self.0.sender.send_message(
+            OutgoingFrame::new("send").with("to", self.0.number),
             &message.into(),
         )
     }
@@ -251,8 +288,8 @@ impl Connection {
             } else {
                 1011
             };
-            let reason = limits::truncate(reason, CLOSE_REASON_BYTES_MAX);
-            self.0.outlet.notify(
+            let reason = truncate(reason, CLOSE_REASON_BYTES_MAX);
+            self.0.sender.notify(
                 self.frame("close")
                     .with("code", code)
                     .with("reason", reason),
@@ -276,8 +313,8 @@ impl Connection {
     /// Fails if the value is larger than 16 KiB or cannot be serialized, or if the instance has
     /// stopped.
     pub fn set_state(&self, state: impl Serialize) -> Result {
-        let state = Json::of(&state)?;
-        limits::check(
+        let state = LazyJson::from_value(&state)?;
+        check_size(
             "the connection's state",
             state.text().len(),
             CONNECTION_STATE_BYTES_MAX,
@@ -286,7 +323,7 @@ impl Connection {
         let mut status = self.0.status.lock();
         if status.sends_changes() {
             self.0
-                .outlet
+                .sender
                 .send(self.frame("connection").json("state", &state))?;
         }
 
@@ -306,11 +343,8 @@ impl Connection {
             readonly,
             protocol,
         } = &admission;
-        if tags.len() > TAGS_MAX
-            || tags
-                .iter()
-                .any(|tag| tag.is_empty() || tag.chars().count() > TAG_CHARS_MAX)
-        {
+        let is_invalid = |tag: &String| tag.is_empty() || tag.chars().count() > TAG_CHARS_MAX;
+        if tags.len() > TAGS_MAX || tags.iter().any(is_invalid) {
             return Err(Error::new(
                 "a connection can have at most nine tags, each with 1 to 256 characters",
             ));
@@ -323,20 +357,20 @@ impl Connection {
                 .with("tags", tags)
                 .with("readonly", readonly)
                 .with("protocol", protocol);
-            self.0.outlet.notify(frame.json("state", &status.state));
+            self.0.sender.notify(frame.json("state", &status.state));
         }
 
         status.admission = admission;
         Ok(())
     }
 
-    /// Gives whether it was open.
+    /// Marks the connection as closed, and returns whether it was open.
     pub(crate) fn mark_closed(&self) -> bool {
         std::mem::take(&mut self.0.status.lock().open)
     }
 
-    fn frame(&self, kind: &'static str) -> Outgoing {
-        Outgoing::new(kind).with("c", self.0.number)
+    fn frame(&self, kind: &'static str) -> OutgoingFrame {
+        OutgoingFrame::new(kind).with("c", self.0.number)
     }
 }
 

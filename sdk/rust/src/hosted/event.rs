@@ -1,66 +1,67 @@
-//! Turns each event into a call of its hook, and the hook's result into one `done`.
+//! Calls the agent's hook for each event from Muster, and reports the hook's result in one `done`
+//! frame.
 
 use std::mem::take;
 
 use futures_util::future::BoxFuture;
 use serde_json::Value;
 
-use super::agent::Agent;
+use super::agent::{Agent, Context};
 use super::call::{Args, Stream};
 use super::connection::{Closed, Connection, Upgrade};
-use super::context::Context;
-use super::frame::{Incoming, Listed, Outgoing};
+use super::frame::{IncomingFrame, ListedConnection, OutgoingFrame};
 use super::http::Request;
 use super::state::READONLY;
 use super::task::TaskStream;
 use super::timer::Timer;
-use crate::error::{Error, FAILED, Result, contain};
+use crate::error::{Error, GENERIC_FAILURE_MESSAGE, Result, catch_panic};
 
 pub async fn start<A: Agent>(agent: &A, context: &Context<A>) {
-    match contain(async { agent.on_start(context).await }).await {
-        Ok(()) => context.outlet().notify(Outgoing::done(0)),
+    match catch_panic(async { agent.on_start(context).await }).await {
+        Ok(()) => context.sender().notify(OutgoingFrame::done(0)),
         Err(error) => {
             report(agent, context, &error).await;
             context
-                .outlet()
-                .end(Outgoing::done(0).with("error", FAILED));
+                .sender()
+                .end(OutgoingFrame::done(0).with("error", GENERIC_FAILURE_MESSAGE));
         }
     }
 }
 
 pub async fn job<A: Agent>(agent: &A, context: &Context<A>, job: BoxFuture<'static, Result>) {
     let _awake = context.keep_alive();
-    if let Err(error) = contain(job).await {
+    if let Err(error) = catch_panic(job).await {
         report(agent, context, &error).await;
     }
 }
 
-/// The connection that an event is about. `connect` adds it to the instance, and `closed` takes it away.
-pub fn connection_of<A: Agent>(context: &Context<A>, frame: &Incoming) -> Option<Connection> {
-    let c = frame.c?;
+/// Returns the connection that an event belongs to. A `connect` event adds the connection to the
+/// instance, and a `closed` event removes it.
+pub fn connection_of<A: Agent>(context: &Context<A>, frame: &IncomingFrame) -> Option<Connection> {
+    let number = frame.c?;
     if frame.t == "closed" {
-        return context.remove_connection(c);
+        return context.remove_connection(number);
     }
 
     if frame.t == "connect" {
         let id = frame.id.clone();
         let url = frame.url.clone();
         let caller = frame.caller.clone();
-        context.add_connections(vec![Listed {
-            c,
+        context.add_connections(vec![ListedConnection {
+            c: number,
             id,
             url,
             caller,
-            ..Listed::default()
+            ..ListedConnection::default()
         }]);
     }
 
-    // What a client had sent before the code closed it is not for the code any more.
+    // Events that a client sent before the agent closed its connection are not delivered.
     context
         .shared
         .connections
         .lock()
-        .get(&c)
+        .get(&number)
         .filter(|connection| connection.is_open())
         .cloned()
 }
@@ -69,42 +70,46 @@ pub async fn handle<A: Agent>(
     agent: &A,
     context: &Context<A>,
     event: u64,
-    mut frame: Box<Incoming>,
+    mut frame: Box<IncomingFrame>,
 ) {
-    let outlet = context.outlet();
-    let done = contain(run_hook(agent, context, event, &mut frame)).await;
-    let Err(error) = done.and_then(|done| outlet.send_control(done)) else {
+    let sender = context.sender();
+    let done = catch_panic(run_hook(agent, context, event, &mut frame)).await;
+    let Err(error) = done.and_then(|done| sender.send_control(done)) else {
         return;
     };
 
-    let (told, is_reported) = match frame.t.as_str() {
+    let (public_message, is_reported) = match frame.t.as_str() {
         "call" | "task" => (error.public_text(), false),
         "write" if context.connection().is_some_and(Connection::is_readonly) => (READONLY, false),
         "write" => ("State update rejected", false),
-        "timer" => (FAILED, frame.last),
-        _ => (FAILED, !context.is_cancelled()),
+        "timer" => (GENERIC_FAILURE_MESSAGE, frame.last),
+        _ => (GENERIC_FAILURE_MESSAGE, !context.is_cancelled()),
     };
     if is_reported || error.is_panic() {
         report(agent, context, &error).await;
     }
-    if let ("connect", Some(c)) = (frame.t.as_str(), frame.c) {
-        context.remove_connection(c);
+    if let ("connect", Some(number)) = (frame.t.as_str(), frame.c) {
+        context.remove_connection(number);
     }
-    outlet.fail(event, told);
+    sender.fail(event, public_message);
 }
 
-/// Gives the `done` of an event that went well.
+/// Runs the hook for an event, and returns the `done` frame if the hook succeeds.
 async fn run_hook<A: Agent>(
     agent: &A,
     context: &Context<A>,
     event: u64,
-    frame: &mut Incoming,
-) -> Result<Outgoing> {
-    let done = Outgoing::done(event);
+    frame: &mut IncomingFrame,
+) -> Result<OutgoingFrame> {
+    let done = OutgoingFrame::done(event);
     let unless_null = |value: Value| (!value.is_null()).then_some(value);
-    match (frame.t.as_str(), context.connection(), &context.cause.flow) {
+    match (
+        frame.t.as_str(),
+        context.connection(),
+        &context.cause.reply_stream,
+    ) {
         ("connect" | "message" | "closed", None, _) => {}
-        // Without its connection a client's call would pass for that of another agent.
+        // Without its connection, a client's call would look like a call from another agent.
         ("call" | "write", None, _) if frame.c.is_some() => {
             return Err(Error::new("Connection is closed"));
         }
@@ -135,18 +140,13 @@ async fn run_hook<A: Agent>(
             };
             agent.on_close(context, connection, &closed).await;
         }
-        ("call", _, Some(flow)) => {
-            let value = agent
-                .call(
-                    context,
-                    &frame.method,
-                    Args(take(&mut frame.args)),
-                    &Stream(flow.clone()),
-                )
-                .await?;
+        ("call", _, Some(reply_stream)) => {
+            let args = Args(take(&mut frame.args));
+            let out = Stream(reply_stream.clone());
+            let value = agent.call(context, &frame.method, args, &out).await?;
             return Ok(done.maybe("value", unless_null(value)));
         }
-        ("request", _, Some(flow)) => {
+        ("request", _, Some(reply_stream)) => {
             let method = take(&mut frame.method);
             let url = take(&mut frame.url);
             let headers = take(&mut frame.headers);
@@ -156,24 +156,28 @@ async fn run_hook<A: Agent>(
                 headers,
                 body: frame.take_body()?,
             };
-            return agent.on_request(context, &request).await?.send(flow).await;
+            return agent
+                .on_request(context, &request)
+                .await?
+                .send(reply_stream)
+                .await;
         }
-        ("task", _, Some(flow)) => {
+        ("task", _, Some(reply_stream)) => {
             let output = agent
-                .on_task(context, &frame.task.read()?, &TaskStream::new(flow.clone()))
+                .on_task(
+                    context,
+                    &frame.task.read()?,
+                    &TaskStream::new(reply_stream.clone()),
+                )
                 .await?;
             return Ok(done.maybe("value", unless_null(output)));
         }
         ("timer", ..) => {
-            agent
-                .on_timer(
-                    context,
-                    &Timer {
-                        attempt: frame.attempt,
-                        ..frame.entry.read()?
-                    },
-                )
-                .await?
+            let timer = Timer {
+                attempt: frame.attempt,
+                ..frame.entry.read()?
+            };
+            agent.on_timer(context, &timer).await?;
         }
         ("notice", ..) => {
             agent
@@ -192,7 +196,7 @@ async fn run_hook<A: Agent>(
 }
 
 async fn report<A: Agent>(agent: &A, context: &Context<A>, error: &Error) {
-    let reported = contain(async {
+    let reported = catch_panic(async {
         agent.on_error(context, context.connection(), error).await;
         Ok(())
     });

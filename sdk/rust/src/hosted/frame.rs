@@ -1,4 +1,5 @@
-//! Frames of the host protocol: one JSON object in each text message.
+//! The frames of the host protocol. Each WebSocket text message contains one JSON object, whose `t`
+//! field is the frame's type.
 
 use std::collections::BTreeMap;
 
@@ -8,19 +9,19 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::value::RawValue;
 
-use super::connection::Caller;
-use super::http::Headers;
+use super::caller::Caller;
+use super::headers::Headers;
 use super::message::Message;
 use crate::error::Result;
 
-/// JSON that stays unparsed until a handler wants it, so that what a client made up (`1e999`, a
-/// thousand nested lists) fails that handler and not the link. Unlike `Option`, it tells `null`
-/// from absent.
+/// JSON that is parsed only when a handler needs it. Unparsable JSON from a client, such as `1e999`
+/// or a thousand nested lists, then fails only that handler and not the session. Unlike `Option`,
+/// this type distinguishes `null` from an absent field.
 #[derive(Clone, Debug, Default)]
-pub struct Json(Option<Box<RawValue>>);
+pub struct LazyJson(Option<Box<RawValue>>);
 
-impl Json {
-    pub fn of(value: &impl Serialize) -> Result<Self> {
+impl LazyJson {
+    pub fn from_value(value: &impl Serialize) -> Result<Self> {
         Ok(Self(Some(serde_json::value::to_raw_value(value)?)))
     }
 
@@ -37,54 +38,64 @@ impl Json {
     }
 }
 
-impl<'de> Deserialize<'de> for Json {
+impl<'de> Deserialize<'de> for LazyJson {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         Box::deserialize(deserializer).map(|raw| Self(Some(raw)))
     }
 }
 
-/// An entry of `connections`.
+/// One client connection in a `start` or `connections` frame.
 #[derive(Default, Deserialize)]
 #[serde(default)]
-pub struct Listed {
+pub struct ListedConnection {
+    /// The connection's number.
     pub c: u64,
     pub id: String,
     pub url: String,
     pub tags: Vec<String>,
-    pub state: Json,
+    pub state: LazyJson,
     pub readonly: bool,
     pub protocol: bool,
     pub caller: Option<Caller>,
 }
 
-/// Any frame from Muster. It is flat because serde's tagged enums can read neither raw values nor,
-/// with `arbitrary_precision`, numbers.
+/// Any frame from Muster, with the fields of all frame types. It is one flat struct because serde's
+/// tagged enums cannot read raw values, or numbers under `arbitrary_precision`.
 #[derive(Default, Deserialize)]
 #[serde(default)]
-pub struct Incoming {
+pub struct IncomingFrame {
+    /// The frame's type.
     pub t: String,
+    /// The number of the instance's activation.
     pub i: Option<u64>,
+    /// The number of the event.
     pub n: Option<u64>,
+    /// The number of the client connection.
     pub c: Option<u64>,
+    /// In an `answer` frame, the number of the host's request.
     pub q: u64,
 
+    // The fields of `welcome` and `ack`.
     pub session: String,
     pub resumed: bool,
+    /// The number of frames that Muster has received in this session.
     pub got: u64,
     pub frame_bytes_max: Option<usize>,
     pub message_bytes_max: Option<usize>,
     pub database_bytes_max: Option<usize>,
 
+    // The fields of `start`, `connections`, `pages` and `stop`.
     pub class: String,
     pub name: String,
-    pub state: Json,
-    pub props: Json,
+    pub state: LazyJson,
+    pub props: LazyJson,
     pub connections: usize,
-    pub list: Vec<Listed>,
+    pub list: Vec<ListedConnection>,
     pub pages: usize,
     pub put: BTreeMap<usize, String>,
     pub ms: u64,
 
+    // The fields of events and answers.
     pub again: bool,
     pub id: String,
     pub url: String,
@@ -94,27 +105,27 @@ pub struct Incoming {
     pub caller: Option<Caller>,
     pub text: Option<String>,
     pub b64: Option<String>,
-    pub value: Json,
-    pub args: Json,
+    pub value: LazyJson,
+    pub args: LazyJson,
     pub from: Option<String>,
     pub level: u32,
     pub code: u16,
     pub reason: String,
     pub clean: bool,
-    pub entry: Json,
+    pub entry: LazyJson,
     pub attempt: u32,
     pub last: bool,
-    pub task: Json,
+    pub task: LazyJson,
     pub event: String,
-    pub payload: Json,
+    pub payload: LazyJson,
     pub bytes: u64,
     pub error: Option<String>,
     pub retry: bool,
 }
 
-impl Incoming {
-    /// A frame of a later version may use a known field for something else. It comes back without a
-    /// `t`, as an unknown frame.
+impl IncomingFrame {
+    /// Parses a frame. A later version of the protocol may give a known field another type. Such a
+    /// frame is returned with an empty `t`, so that the host reports it as unsupported.
     pub fn read(text: &[u8]) -> Result<Box<Self>> {
         #[derive(Deserialize)]
         struct Address {
@@ -146,15 +157,15 @@ impl Incoming {
     }
 }
 
-/// A frame for Muster, written field by field. A value that cannot be serialized shows in
-/// [`Outgoing::finish`].
+/// A frame for Muster, which is serialized field by field. Serialization errors are reported by
+/// [`OutgoingFrame::finish`].
 #[must_use]
-pub struct Outgoing {
+pub struct OutgoingFrame {
     text: Vec<u8>,
     error: Option<serde_json::Error>,
 }
 
-impl Outgoing {
+impl OutgoingFrame {
     pub fn new(kind: &'static str) -> Self {
         let mut frame = Self {
             text: Vec::with_capacity(96),
@@ -164,6 +175,7 @@ impl Outgoing {
         frame
     }
 
+    /// Starts a request to Muster, which responds with an `answer` frame.
     pub fn ask(what: &'static str) -> Self {
         Self::new("ask").with("what", what)
     }
@@ -191,7 +203,7 @@ impl Outgoing {
         }
     }
 
-    pub fn json(self, name: &'static str, value: &Json) -> Self {
+    pub fn json(self, name: &'static str, value: &LazyJson) -> Self {
         self.maybe(name, value.0.as_deref())
     }
 
@@ -219,14 +231,14 @@ mod tests {
     #[test]
     fn null_is_a_state() {
         assert!(
-            Incoming::read(br#"{"t":"start","state":null}"#)
+            IncomingFrame::read(br#"{"t":"start","state":null}"#)
                 .unwrap()
                 .state
                 .is_present()
         );
 
         assert!(
-            !Incoming::read(br#"{"t":"start"}"#)
+            !IncomingFrame::read(br#"{"t":"start"}"#)
                 .unwrap()
                 .state
                 .is_present()
@@ -235,7 +247,8 @@ mod tests {
 
     #[test]
     fn a_frame_of_a_later_version_can_still_be_answered() {
-        let frame = Incoming::read(br#"{"t":"mail","i":1,"n":2,"from":{"name":"Ada"}}"#).unwrap();
+        let frame =
+            IncomingFrame::read(br#"{"t":"mail","i":1,"n":2,"from":{"name":"Ada"}}"#).unwrap();
         assert_eq!((frame.i, frame.n), (Some(1), Some(2)));
     }
 }

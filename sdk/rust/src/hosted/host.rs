@@ -1,4 +1,4 @@
-//! The host: a program of its own, or a part of one.
+//! The host, which runs hosted agents either as a whole program or in the background of one.
 
 use std::collections::HashSet;
 use std::io::Write;
@@ -13,14 +13,14 @@ use super::agent::Agent;
 use super::class::{Class, Options};
 use super::limits::SLOTS_MAX;
 use super::remote::Agents;
-use super::session::Runner;
+use super::session::SessionRunner;
 use crate::Log;
 use crate::error::{Error, Result};
 use crate::http_client::HttpClient;
 use crate::key::KeyFn;
 use crate::signals::Signals;
 
-/// Longer than Muster takes to stop the busiest instance.
+/// This is longer than Muster takes to stop even the busiest instance.
 const DRAIN_WITHIN: Duration = Duration::from_secs(60);
 
 /// Connects to Muster and runs the instances that Muster assigns to this process.
@@ -55,7 +55,7 @@ impl Host {
     ///
     /// Fails if the URL or the key is malformed, or if no trusted certificates are found.
     pub fn new(url: &str, key: &str) -> Result<Self> {
-        Ok(Self::of(HttpClient::checked(url, key)?))
+        Ok(Self::from_http(HttpClient::checked(url, key)?))
     }
 
     /// Like [`Host::new`], but for a key that changes. The host calls `key` for each connection,
@@ -68,10 +68,13 @@ impl Host {
     where
         F: Future<Output = Result<String>> + Send + 'static,
     {
-        Ok(Self::of(HttpClient::with_key_fn(url, KeyFn::new(key))?))
+        Ok(Self::from_http(HttpClient::with_key_fn(
+            url,
+            KeyFn::new(key),
+        )?))
     }
 
-    fn of(http: HttpClient) -> Self {
+    fn from_http(http: HttpClient) -> Self {
         Self {
             http,
             classes: Vec::new(),
@@ -193,17 +196,17 @@ impl Host {
         } = self;
 
         let mut names = HashSet::new();
-        if let Some(twice) = classes.iter().find(|class| !names.insert(&class.name)) {
+        if let Some(duplicate) = classes.iter().find(|class| !names.insert(&class.name)) {
             return Err(Error::new(format_args!(
                 "two classes are named {}: rename one of them",
-                twice.name
+                duplicate.name
             )));
         }
 
         let log = log.unwrap_or_else(|| Arc::new(|_| ()));
         let (ready, is_ready) = watch::channel(false);
         let drain = CancellationToken::new();
-        let runner = Runner {
+        let runner = SessionRunner {
             http,
             classes,
             slots,

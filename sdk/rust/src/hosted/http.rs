@@ -6,37 +6,12 @@ use http::{HeaderName, HeaderValue};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::call::Flow;
-use super::frame::Outgoing;
+use super::call::ReplyStream;
+use super::frame::OutgoingFrame;
+use super::headers::{Headers, find_header, find_query};
 use super::limits::PART_BYTES;
 use crate::charset;
 use crate::error::{Error, Result};
-
-/// HTTP headers as an ordered list of name-value pairs.
-pub type Headers = Vec<(String, String)>;
-
-pub fn find_header<'a>(headers: &'a Headers, name: &str) -> Option<&'a str> {
-    headers
-        .iter()
-        .find(|(key, _)| key.eq_ignore_ascii_case(name))
-        .map(|(_, value)| value.as_str())
-}
-
-pub fn find_query(url: &str, name: &str) -> Option<String> {
-    let decode = |text: &str| {
-        percent_encoding::percent_decode_str(&text.replace('+', " "))
-            .decode_utf8_lossy()
-            .into_owned()
-    };
-    let mut pairs = url
-        .split_once('?')?
-        .1
-        .split('&')
-        .map(|pair| pair.split_once('=').unwrap_or((pair, "")));
-    pairs
-        .find(|(key, _)| decode(key) == name)
-        .map(|(_, value)| decode(value))
-}
 
 /// A request to an instance.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -99,7 +74,7 @@ impl Request {
 }
 
 enum Body {
-    Whole(Bytes),
+    Complete(Bytes),
     Streamed(BoxStream<'static, Result<Bytes>>),
 }
 
@@ -119,7 +94,7 @@ impl Response {
         Self {
             status,
             headers: Headers::new(),
-            body: Body::Whole(body.into()),
+            body: Body::Complete(body.into()),
         }
     }
 
@@ -172,7 +147,7 @@ impl Response {
     /// Fails if the body stream returns an error.
     pub async fn bytes(self) -> Result<Bytes> {
         match self.body {
-            Body::Whole(body) => Ok(body),
+            Body::Complete(body) => Ok(body),
             Body::Streamed(mut parts) => {
                 let mut body = Vec::new();
                 while let Some(part) = parts.next().await {
@@ -183,8 +158,9 @@ impl Response {
         }
     }
 
-    /// Sends all but the `done`, which it gives.
-    pub(crate) async fn send(self, flow: &Flow) -> Result<Outgoing> {
+    /// Sends the response's `part` frames, and returns the final `done` frame for the caller to
+    /// send.
+    pub(crate) async fn send(self, reply_stream: &ReplyStream) -> Result<OutgoingFrame> {
         let Self {
             status,
             headers,
@@ -201,32 +177,37 @@ impl Response {
             HeaderValue::try_from(value)?;
         }
 
-        let with_head = |frame: Outgoing| frame.with("status", status).with("headers", &headers);
-        let done = Outgoing::done(flow.event);
+        let with_head =
+            |frame: OutgoingFrame| frame.with("status", status).with("headers", &headers);
+        let done = OutgoingFrame::done(reply_stream.event);
         let parts = match body {
-            Body::Whole(body) if body.len() <= PART_BYTES => {
+            Body::Complete(body) if body.len() <= PART_BYTES => {
                 return Ok(with_head(done).bytes(&body));
             }
-            Body::Whole(body) => stream::iter([Ok(body)]).boxed(),
+            Body::Complete(body) => stream::iter([Ok(body)]).boxed(),
             Body::Streamed(parts) => parts,
         };
 
-        flow.send(with_head(Outgoing::part(flow.event)))?;
-        flow.cancelled
-            .run_until_cancelled(send_parts(parts, flow))
+        reply_stream.send(with_head(OutgoingFrame::part(reply_stream.event)))?;
+        reply_stream
+            .cancelled
+            .run_until_cancelled(send_parts(parts, reply_stream))
             .await
             .transpose()?;
         Ok(done)
     }
 }
 
-async fn send_parts(mut parts: BoxStream<'static, Result<Bytes>>, flow: &Flow) -> Result {
+async fn send_parts(
+    mut parts: BoxStream<'static, Result<Bytes>>,
+    reply_stream: &ReplyStream,
+) -> Result {
     let mut sent = 0;
     while let Some(part) = parts.next().await {
         for piece in part?.chunks(PART_BYTES) {
-            flow.send(Outgoing::part(flow.event).bytes(piece))?;
+            reply_stream.send(OutgoingFrame::part(reply_stream.event).bytes(piece))?;
             sent += piece.len() as u64;
-            flow.wait_for_reader(sent).await;
+            reply_stream.wait_for_reader(sent).await;
         }
     }
     Ok(())

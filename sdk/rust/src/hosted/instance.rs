@@ -1,4 +1,5 @@
-//! One start of an instance, from `start` to `stopped`. All its handlers run in one task.
+//! Runs one instance in this host, from the `start` frame to the `stopped` frame. All hooks of the
+//! instance run in one Tokio task.
 
 use std::collections::HashMap;
 use std::pin::pin;
@@ -8,57 +9,65 @@ use std::time::Duration;
 
 use futures_util::future::{BoxFuture, FutureExt};
 use futures_util::stream::{FuturesUnordered, StreamExt};
+use tokio::sync::mpsc::UnboundedReceiver;
 use tokio::time::{Instant, sleep};
 
-use super::agent::Agent;
-use super::call::Flow;
-use super::context::{Cause, Context};
-use super::event;
-use super::frame::{Incoming, Outgoing};
-use super::outlet::{Inbox, Input, Outlet};
-use crate::error::{FAILED, contain};
+use super::agent::{Agent, Context, EventCause};
+use super::call::ReplyStream;
+use super::connection::{InstanceInbox, InstanceInput};
+use super::frame::{IncomingFrame, OutgoingFrame};
+use super::sender::InstanceSender;
+use super::{event, state};
+use crate::error::{GENERIC_FAILURE_MESSAGE, catch_panic};
 
 pub async fn run<A: Agent>(
     make: Arc<impl Fn(&str) -> A>,
     sleep_after: Duration,
-    mut start: Box<Incoming>,
-    outlet: Arc<Outlet>,
-    mut inbox: Inbox,
+    mut start: Box<IncomingFrame>,
+    sender: Arc<InstanceSender>,
+    mut inbox: InstanceInbox,
 ) {
+    // A large list of connections or a large database arrives in further frames after `start`.
     while start.list.len() < start.connections || start.put.len() < start.pages {
-        let Some(Input::Frame(mut frame)) = inbox.recv().await else {
+        let Some(InstanceInput::Frame(mut frame)) = inbox.receiver.recv().await else {
             return;
         };
         match frame.t.as_str() {
             "connections" => start.list.append(&mut frame.list),
             "pages" => start.put.append(&mut frame.put),
-            "stop" => return outlet.end(Outgoing::new("stopped")),
+            "stop" => return sender.end(OutgoingFrame::new("stopped")),
             _ => {}
         }
     }
 
-    let made = contain(async {
+    let created = catch_panic(async {
         let agent = Arc::new(make(&start.name));
-        let context = Context::new(&agent, outlet.clone(), &mut start)?;
+        let context = Context::new(
+            &agent,
+            sender.clone(),
+            inbox.sender.clone(),
+            &mut start,
+            state::load,
+        )?;
         Ok(Instance {
             agent,
             context,
             handlers: FuturesUnordered::new(),
-            flows: HashMap::new(),
+            reply_streams: HashMap::new(),
         })
     });
 
-    match made.await {
+    match created.await {
         Ok(instance) => {
             drop(start);
-            instance.run(inbox, sleep_after).await;
+            instance.run(inbox.receiver, sleep_after).await;
         }
         Err(error) => {
-            (outlet.log)(&format!(
+            (sender.log)(&format!(
                 "{}/{} cannot start: {error}",
                 start.class, start.name
             ));
-            outlet.end(Outgoing::done(0).with("error", FAILED));
+            sender.end(OutgoingFrame::done(0).with("error", GENERIC_FAILURE_MESSAGE));
         }
     }
 }
@@ -70,13 +79,13 @@ struct Instance<A: Agent> {
     agent: Arc<A>,
     context: Context<A>,
     handlers: FuturesUnordered<Handler>,
-    /// Of the running events that somebody waits for.
-    flows: HashMap<u64, Arc<Flow>>,
+    /// The reply streams of the running calls, requests and tasks, by event number.
+    reply_streams: HashMap<u64, Arc<ReplyStream>>,
 }
 
 impl<A: Agent> Instance<A> {
-    async fn run(mut self, mut inbox: Inbox, sleep_after: Duration) {
-        let outlet = self.context.outlet().clone();
+    async fn run(mut self, mut inbox: UnboundedReceiver<InstanceInput>, sleep_after: Duration) {
+        let sender = self.context.sender().clone();
         let agent = self.agent.clone();
         let context = self.context.clone();
         self.begin(
@@ -85,24 +94,24 @@ impl<A: Agent> Instance<A> {
         )
         .await;
 
-        // Fires when the instance may be idle enough to sleep, or, while it stops, when its
-        // handlers' time is up.
+        // The alarm fires when the instance may have been idle long enough to sleep. While the
+        // instance is stopping, it fires when the hooks' grace period ends.
         let mut alarm = pin!(sleep(sleep_after));
         let mut stopping = false;
-        while !(outlet.ended.is_cancelled()
-            || stopping && self.handlers.is_empty() && inbox.is_empty())
+        while !(sender.ended.is_cancelled()
+            || (stopping && self.handlers.is_empty() && inbox.is_empty()))
         {
             tokio::select! {
                 Some(input) = inbox.recv() => match input {
-                    Input::Frame(frame) if frame.t == "stop" => {
+                    InstanceInput::Frame(frame) if frame.t == "stop" => {
                         stopping = true;
-                        outlet.stopping.cancel();
+                        sender.stopping.cancel();
                         alarm.set(sleep(Duration::from_millis(frame.ms)));
                     }
-                    Input::Frame(frame) => self.receive(frame).await,
-                    Input::Job(connection, job) => {
+                    InstanceInput::Frame(frame) => self.receive(frame).await,
+                    InstanceInput::Job(connection, job) => {
                         let agent = self.agent.clone();
-                        let context = self.context.caused_by(Cause { connection, ..Cause::default() });
+                        let context = self.context.caused_by(EventCause { connection, ..EventCause::default() });
                         self.begin(None, async move { event::job(&*agent, &context, job).await }.boxed()).await;
                     }
                 },
@@ -112,9 +121,12 @@ impl<A: Agent> Instance<A> {
                         break;
                     }
                     let now = Instant::now();
-                    let mut since = outlet.quiet_since().filter(|_| self.handlers.is_empty()).unwrap_or(now);
+                    let mut since = match sender.quiet_since() {
+                        Some(since) if self.handlers.is_empty() => since,
+                        _ => now,
+                    };
                     if since + sleep_after <= now {
-                        outlet.notify(Outgoing::new("idle"));
+                        sender.notify(OutgoingFrame::new("idle"));
                         since = now;
                     }
                     alarm.as_mut().reset(since + sleep_after);
@@ -122,30 +134,34 @@ impl<A: Agent> Instance<A> {
             }
         }
 
-        outlet.end(Outgoing::new("stopped"));
+        sender.end(OutgoingFrame::new("stopped"));
     }
 
-    async fn receive(&mut self, mut frame: Box<Incoming>) {
+    async fn receive(&mut self, mut frame: Box<IncomingFrame>) {
         match (frame.t.as_str(), frame.n) {
             ("connections", _) => self.context.add_connections(frame.list),
             ("cancel", Some(event)) => {
-                if let Some(flow) = self.flows.get(&event) {
-                    flow.cancelled.cancel();
+                if let Some(reply_stream) = self.reply_streams.get(&event) {
+                    reply_stream.cancelled.cancel();
                 }
             }
             ("taken", Some(event)) => {
-                if let Some(flow) = self.flows.get(&event) {
-                    flow.add_taken(frame.bytes);
+                if let Some(reply_stream) = self.reply_streams.get(&event) {
+                    reply_stream.add_consumed(frame.bytes);
                 }
             }
             (kind, Some(event)) => {
-                let flow = matches!(kind, "call" | "request" | "task")
-                    .then(|| Flow::new(self.context.outlet(), event));
-                self.flows.extend(flow.clone().map(|flow| (event, flow)));
+                let mut reply_stream = None;
+                if matches!(kind, "call" | "request" | "task") {
+                    let replies = ReplyStream::new(self.context.sender(), event);
+                    self.reply_streams.insert(event, replies.clone());
+                    reply_stream = Some(replies);
+                }
+
                 let connection = event::connection_of(&self.context, &frame);
-                let context = self.context.caused_by(Cause {
+                let context = self.context.caused_by(EventCause {
                     connection,
-                    flow,
+                    reply_stream,
                     caller: frame.caller.take(),
                     from: frame.from.take(),
                     level: frame.level,
@@ -163,8 +179,8 @@ impl<A: Agent> Instance<A> {
         }
     }
 
-    /// Runs a handler up to its first wait before the next event is looked at: that is what keeps
-    /// their order.
+    /// Polls a hook up to its first await before the next event is read. This makes hooks start in
+    /// the order of their events.
     async fn begin(&mut self, event: Option<u64>, mut handler: BoxFuture<'static, ()>) {
         let first = std::future::poll_fn(|task| Poll::Ready(handler.as_mut().poll(task))).await;
         if first.is_ready() {
@@ -176,7 +192,7 @@ impl<A: Agent> Instance<A> {
 
     fn finished(&mut self, event: Option<u64>) {
         if let Some(event) = event {
-            self.flows.remove(&event);
+            self.reply_streams.remove(&event);
         }
     }
 }

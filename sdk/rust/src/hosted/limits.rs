@@ -1,9 +1,8 @@
-//! A host's size limits. The host checks them first, because Muster ends the whole session over a
-//! frame that breaks one.
+//! The size limits of the host protocol. The host checks them before sending, because Muster ends
+//! the whole session if a frame exceeds one.
 
-use super::frame::Incoming;
+use super::frame::IncomingFrame;
 use crate::limits::MIB;
-pub use crate::limits::{ERROR_BYTES_MAX, check};
 
 pub const CONNECTION_STATE_BYTES_MAX: usize = 16 * 1024;
 pub const CLOSE_REASON_BYTES_MAX: usize = 123;
@@ -11,39 +10,43 @@ pub const TAGS_MAX: usize = 10;
 pub const TAG_CHARS_MAX: usize = 256;
 pub const SLOTS_MAX: usize = 10_000;
 
-/// Written and not yet acknowledged.
+/// The maximum size of the frames that have been written but not acknowledged.
 pub const WINDOW_BYTES: usize = 8 * MIB;
-/// Queued or in the window. Beyond it, code that sends without waiting gets errors.
+/// The maximum size of all unacknowledged frames, written or not. Beyond it, sends that do not wait
+/// fail.
 pub const BACKLOG_BYTES_MAX: usize = 64 * MIB;
-/// How far a response may be ahead of its reader.
+/// The maximum number of bytes of a response that may be sent before the client has read them.
 pub const BODY_AHEAD_BYTES: u64 = 2 * MIB as u64;
-/// Of a body in one frame.
+/// The maximum size of the piece of a body that one frame carries.
 pub const PART_BYTES: usize = 256 * 1024;
 
-/// The limits that are settings of Muster.
+/// The limits that depend on the server's settings.
 #[derive(Clone, Copy)]
-pub struct Sizes {
+pub struct ServerLimits {
     pub frame_bytes_max: usize,
-    /// Also of a state.
+    /// This limit also applies to an instance's state.
     pub message_bytes_max: usize,
     pub database_bytes_max: usize,
 }
 
-impl Sizes {
-    /// An older node names only some, and has the defaults.
-    pub fn of(welcome: &Incoming) -> Self {
-        let usual = Self::default();
+impl ServerLimits {
+    /// Reads the limits from a `welcome` frame. An older node omits some of them, and uses the
+    /// defaults.
+    pub fn from_welcome(welcome: &IncomingFrame) -> Self {
+        let defaults = Self::default();
         Self {
-            frame_bytes_max: welcome.frame_bytes_max.unwrap_or(usual.frame_bytes_max),
-            message_bytes_max: welcome.message_bytes_max.unwrap_or(usual.message_bytes_max),
+            frame_bytes_max: welcome.frame_bytes_max.unwrap_or(defaults.frame_bytes_max),
+            message_bytes_max: welcome
+                .message_bytes_max
+                .unwrap_or(defaults.message_bytes_max),
             database_bytes_max: welcome
                 .database_bytes_max
-                .unwrap_or(usual.database_bytes_max),
+                .unwrap_or(defaults.database_bytes_max),
         }
     }
 }
 
-impl Default for Sizes {
+impl Default for ServerLimits {
     fn default() -> Self {
         Self {
             frame_bytes_max: 4 * MIB,

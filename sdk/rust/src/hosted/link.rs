@@ -1,5 +1,5 @@
-//! One session's traffic, whichever socket carries it: frames are kept until acknowledged, and
-//! questions until answered.
+//! The traffic of one session with Muster, which survives a change of socket. Outgoing frames are
+//! buffered until Muster acknowledges them, and requests are tracked until Muster answers them.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -9,52 +9,55 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
 use tokio_util::sync::CancellationToken;
 
-use super::frame::{Json, Outgoing};
-use super::limits::{self, BACKLOG_BYTES_MAX, Sizes, WINDOW_BYTES};
+use super::frame::{LazyJson, OutgoingFrame};
+use super::limits::{BACKLOG_BYTES_MAX, ServerLimits, WINDOW_BYTES};
 use crate::error::{Error, Result};
+use crate::limits::check_size;
 
 const ACK_AFTER_FRAMES: u64 = 64;
 const ACK_AFTER_BYTES: usize = 1024 * 1024;
-/// A write ends with the frame that passes this, so that an `ack` never waits behind a whole
+/// A write ends after the frame that exceeds this size, so that an `ack` never waits behind a full
 /// window.
 const BATCH_BYTES: usize = 256 * 1024;
 
 #[derive(Default)]
 struct Queue {
-    /// Not acknowledged, oldest first.
+    /// The unacknowledged frames, oldest first.
     frames: VecDeque<Bytes>,
     bytes: usize,
-    /// How much of that the current socket was given.
+    /// The number of those frames that were written to the current socket.
     written: usize,
     written_bytes: usize,
+    /// The number of frames that Muster has acknowledged.
     acknowledged: u64,
+    /// The number of frames that were received from Muster.
     got: u64,
     frames_since_ack: u64,
     bytes_since_ack: usize,
     ack_due: bool,
-    sizes: Sizes,
+    sizes: ServerLimits,
 }
 
 #[derive(Default)]
 pub struct Link {
     queue: Mutex<Queue>,
-    questions: Mutex<HashMap<u64, oneshot::Sender<Result<Json>>>>,
-    last_question: AtomicU64,
-    room: Notify,
-    /// There is something to write.
+    pending_requests: Mutex<HashMap<u64, oneshot::Sender<Result<LazyJson>>>>,
+    last_request_number: AtomicU64,
+    capacity_freed: Notify,
+    /// Notified when there is something to write.
     pub work: Notify,
-    /// The session is over.
+    /// Cancelled when the session is over.
     pub ended: CancellationToken,
 }
 
 impl Link {
-    pub fn encode(&self, frame: Outgoing) -> Result<Bytes> {
+    pub fn encode(&self, frame: OutgoingFrame) -> Result<Bytes> {
         let text = frame.finish()?;
-        limits::check("the frame", text.len(), self.sizes().frame_bytes_max)?;
+        check_size("the frame", text.len(), self.sizes().frame_bytes_max)?;
         Ok(text.into())
     }
 
-    /// Queues frames with nothing between them.
+    /// Queues frames consecutively, so that no other frame comes between them.
     pub fn push(&self, frames: impl IntoIterator<Item = Bytes>) {
         let mut queue = self.queue.lock();
         for frame in frames {
@@ -65,7 +68,7 @@ impl Link {
         self.work.notify_one();
     }
 
-    pub fn check_room(&self) -> Result {
+    pub fn check_capacity(&self) -> Result {
         if self.ended.is_cancelled() {
             return Err(lost());
         }
@@ -77,20 +80,21 @@ impl Link {
         Ok(())
     }
 
-    pub async fn wait_for_room(&self) {
-        // A producer that always finds room must still let the writer and other handlers run.
+    pub async fn wait_for_capacity(&self) {
+        // Yield now and then, so that a producer that never has to wait does not starve the writer
+        // and other hooks.
         tokio::task::coop::consume_budget().await;
         loop {
-            let room = self.room.notified();
+            let has_capacity = self.capacity_freed.notified();
             if self.queue.lock().bytes < WINDOW_BYTES
-                || self.ended.run_until_cancelled(room).await.is_none()
+                || self.ended.run_until_cancelled(has_capacity).await.is_none()
             {
                 return;
             }
         }
     }
 
-    /// The frames of the next write.
+    /// Returns the frames for the next write.
     pub fn next_batch(&self) -> Vec<Bytes> {
         let mut queue = self.queue.lock();
         let mut batch = Vec::new();
@@ -100,8 +104,8 @@ impl Link {
             batch.push(format!(r#"{{"t":"ack","got":{}}}"#, queue.got).into());
         }
 
-        let enough = WINDOW_BYTES.min(queue.written_bytes + BATCH_BYTES);
-        while queue.written_bytes < enough
+        let bytes_max = WINDOW_BYTES.min(queue.written_bytes + BATCH_BYTES);
+        while queue.written_bytes < bytes_max
             && let Some(frame) = queue.frames.get(queue.written).cloned()
         {
             queue.written += 1;
@@ -131,7 +135,7 @@ impl Link {
         self.queue.lock().ack_due = true;
     }
 
-    /// Forgets the frames that Muster has.
+    /// Drops the frames that Muster has received. `got` counts all frames of the session.
     pub fn acknowledge(&self, got: u64) -> Result {
         let mut queue = self.queue.lock();
         let count = got
@@ -151,16 +155,17 @@ impl Link {
         queue.bytes -= bytes;
         drop(queue);
         self.work.notify_one();
-        self.room.notify_waiters();
+        self.capacity_freed.notify_waiters();
         Ok(())
     }
 
-    pub fn sizes(&self) -> Sizes {
+    pub fn sizes(&self) -> ServerLimits {
         self.queue.lock().sizes
     }
 
-    /// A new socket goes on behind what Muster has.
-    pub fn rewind(&self, got: u64, sizes: Sizes) -> Result {
+    /// Prepares for a new socket, on which writing continues after the `got` frames that Muster has
+    /// received.
+    pub fn rewind(&self, got: u64, sizes: ServerLimits) -> Result {
         self.acknowledge(got)?;
         let mut queue = self.queue.lock();
         queue.written = 0;
@@ -169,36 +174,37 @@ impl Link {
         Ok(())
     }
 
-    /// Numbers a question, gives it to `send`, and waits for the answer.
+    /// Assigns a number to a request, passes the request to `send`, and waits for Muster's
+    /// response.
     pub async fn ask(
         &self,
-        question: Outgoing,
-        send: impl FnOnce(Outgoing) -> Result,
-    ) -> Result<Json> {
-        /// Forgets the question also when its future is dropped.
+        request: OutgoingFrame,
+        send: impl FnOnce(OutgoingFrame) -> Result,
+    ) -> Result<LazyJson> {
+        /// Removes the request on drop, also if the future is cancelled.
         struct Pending<'a>(&'a Link, u64);
         impl Drop for Pending<'_> {
             fn drop(&mut self) {
-                self.0.questions.lock().remove(&self.1);
+                self.0.pending_requests.lock().remove(&self.1);
             }
         }
 
-        self.check_room()?;
-        let number = self.last_question.fetch_add(1, Ordering::Relaxed) + 1;
-        let (sender, answer) = oneshot::channel();
-        self.questions.lock().insert(number, sender);
+        self.check_capacity()?;
+        let number = self.last_request_number.fetch_add(1, Ordering::Relaxed) + 1;
+        let (sender, response) = oneshot::channel();
+        self.pending_requests.lock().insert(number, sender);
         let _pending = Pending(self, number);
-        send(question.with("q", number))?;
+        send(request.with("q", number))?;
         self.ended
-            .run_until_cancelled(answer)
+            .run_until_cancelled(response)
             .await
             .and_then(Result::ok)
             .ok_or_else(lost)?
     }
 
-    pub fn answer(&self, number: u64, answer: Result<Json>) {
-        if let Some(asker) = self.questions.lock().remove(&number) {
-            let _ = asker.send(answer);
+    pub fn resolve_request(&self, number: u64, response: Result<LazyJson>) {
+        if let Some(requester) = self.pending_requests.lock().remove(&number) {
+            let _ = requester.send(response);
         }
     }
 }
@@ -222,7 +228,7 @@ mod tests {
         assert_eq!(link.next_batch(), ["a", "b", "c"]);
         assert!(link.next_batch().is_empty());
         assert!(link.acknowledge(4).is_err());
-        link.rewind(1, Sizes::default()).unwrap();
+        link.rewind(1, ServerLimits::default()).unwrap();
         assert_eq!(link.next_batch(), ["b", "c"]);
     }
 
@@ -231,8 +237,8 @@ mod tests {
         let link = Link::default();
         link.push([vec![0; BACKLOG_BYTES_MAX].into(), "next".into()]);
         assert_eq!(link.next_batch().len(), 1);
-        assert!(link.check_room().unwrap_err().is_retryable());
-        let mut waiting = Box::pin(link.wait_for_room());
+        assert!(link.check_capacity().unwrap_err().is_retryable());
+        let mut waiting = Box::pin(link.wait_for_capacity());
         assert!((&mut waiting).now_or_never().is_none());
         (0..64).for_each(|_| link.count_received(1));
         assert_eq!(link.next_batch(), [r#"{"t":"ack","got":64}"#]);

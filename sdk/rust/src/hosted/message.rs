@@ -1,4 +1,4 @@
-//! What clients and agents send each other.
+//! The WebSocket messages that clients and agents exchange.
 
 /// A WebSocket message.
 #[derive(Clone, Debug, PartialEq, Eq)]

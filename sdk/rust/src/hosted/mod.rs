@@ -1,30 +1,42 @@
-//! Agents with state, and the host that runs them. The crate's root exports what is public here.
+//! Stateful hosted agents, and the host process that runs them. The crate's root re-exports the
+//! public items.
 //!
-//! # Layout
-//! * `host`, `class`, `session`, `link`, `frame`, `limits`: the process, and its connection to
-//!   Muster
-//! * `instance`, `event`, `outlet`: one start of an instance
-//! * the others: what an agent's code implements and calls
+//! Muster keeps each instance's clients, state and timers. It sends events to a host as JSON frames
+//! over one WebSocket, and the host calls the agent's hooks. An *activation* is the time during
+//! which one instance is loaded in one host, from the `start` frame to the `stopped` frame.
+//!
+//! Each module uses only the modules in its own group and in the groups above it.
 
-pub mod agent;
-pub mod call;
-pub mod class;
-pub mod connection;
-pub mod context;
-mod event;
+// The host protocol.
+pub mod caller;
 mod frame;
-pub mod host;
-pub mod http;
-mod instance;
+pub mod headers;
 mod limits;
 mod link;
 pub mod message;
-pub mod outlet;
+pub mod sender;
+
+// The values that an agent's hooks receive and return.
+pub mod call;
+pub mod connection;
+#[cfg(feature = "sql")]
+mod database;
+pub mod http;
 pub mod remote;
 pub mod retry;
-mod session;
-#[cfg(feature = "sql")]
-mod sql;
-pub mod state;
 pub mod task;
 pub mod timer;
+
+// The `Agent` trait, and the methods of its `Context`.
+pub mod agent;
+mod scheduling;
+#[cfg(feature = "sql")]
+mod sql;
+mod state;
+
+// Running instances, and the host process.
+pub mod class;
+mod event;
+pub mod host;
+mod instance;
+mod session;

@@ -1,4 +1,4 @@
-//! Calls to other agents.
+//! The handles through which a hosted agent, or the program around it, calls other instances.
 
 use std::sync::Arc;
 
@@ -6,10 +6,10 @@ use parking_lot::Mutex;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::frame::{Incoming, Json, Outgoing};
+use super::frame::{IncomingFrame, LazyJson, OutgoingFrame};
 use super::http::{Request, Response};
 use super::link::Link;
-use super::outlet::Outlet;
+use super::sender::InstanceSender;
 use crate::error::{Error, Result};
 
 /// A handle for calling agents from outside an instance, for example in a web handler. The handle
@@ -32,7 +32,8 @@ impl Agents {
         self.0.lock().clone()
     }
 
-    /// Ends the session's instances and questions. Later questions wait for the next session.
+    /// Replaces the link, which stops the session's instances and fails its pending requests. Later
+    /// requests wait for the next session.
     pub(crate) fn renew_link(&self) {
         std::mem::take(&mut *self.0.lock()).ended.cancel();
     }
@@ -40,7 +41,7 @@ impl Agents {
 
 #[derive(Clone)]
 pub enum Route {
-    Instance(Arc<Outlet>),
+    Instance(Arc<InstanceSender>),
     Host(Agents),
 }
 
@@ -53,7 +54,7 @@ pub struct Remote {
     level: u32,
     class: String,
     name: String,
-    props: Result<Json>,
+    props: Result<LazyJson>,
 }
 
 impl Remote {
@@ -63,14 +64,14 @@ impl Remote {
             level,
             class: class.to_owned(),
             name: name.to_owned(),
-            props: Ok(Json::default()),
+            props: Ok(LazyJson::default()),
         }
     }
 
     /// Sets the value that [`Context::props`](crate::Context::props) returns if this handle wakes
     /// the instance.
     pub fn props(mut self, props: impl Serialize) -> Self {
-        self.props = Json::of(&props);
+        self.props = LazyJson::from_value(&props);
         self
     }
 
@@ -80,7 +81,7 @@ impl Remote {
     ///
     /// Fails if the instance is unreachable or cannot start. See [`Error::is_retryable`].
     pub async fn wake(&self) -> Result {
-        self.ask(Outgoing::ask("wake")).await.map(drop)
+        self.ask(OutgoingFrame::ask("wake")).await.map(drop)
     }
 
     /// Calls a method. `args` is a tuple or a list, such as `()`, `(1,)` or `("a", 2)`.
@@ -90,18 +91,18 @@ impl Remote {
     /// Fails if the method fails or its result does not match the requested type. Also fails for
     /// the same reasons as [`Remote::wake`].
     pub async fn call<T: DeserializeOwned>(&self, method: &str, args: impl Serialize) -> Result<T> {
-        let question = Outgoing::ask("call").with("method", method);
-        let args = Json::of(&args)?;
-        let question = match args.text() {
-            "null" => question.with("args", [(); 0]),
-            list if list.starts_with('[') => question.json("args", &args),
+        let request = OutgoingFrame::ask("call").with("method", method);
+        let args = LazyJson::from_value(&args)?;
+        let request = match args.text() {
+            "null" => request.with("args", [(); 0]),
+            list if list.starts_with('[') => request.json("args", &args),
             _ => {
                 return Err(Error::new(
                     "the arguments must be a tuple or a list, such as `(1,)`",
                 ));
             }
         };
-        self.ask(question).await?.read()
+        self.ask(request).await?.read()
     }
 
     /// Sends a request to the instance's `on_request` hook.
@@ -117,29 +118,29 @@ impl Remote {
             headers,
             body,
         } = request;
-        let question = Outgoing::ask("request")
+        let request = OutgoingFrame::ask("request")
             .with("method", method)
             .with("url", url)
             .with("headers", headers);
-        let mut answer: Incoming = self.ask(question.bytes(body)).await?.read()?;
-        let mut response = Response::new(answer.status, answer.take_body()?);
-        response.headers = answer.headers;
+        let mut reply: IncomingFrame = self.ask(request.bytes(body)).await?.read()?;
+        let mut response = Response::new(reply.status, reply.take_body()?);
+        response.headers = reply.headers;
         Ok(response)
     }
 
-    async fn ask(&self, question: Outgoing) -> Result<Json> {
+    async fn ask(&self, request: OutgoingFrame) -> Result<LazyJson> {
         let props = self.props.as_ref().map_err(Error::clone)?;
-        let question = question
+        let request = request
             .with("class", &self.class)
             .with("name", &self.name)
             .with("level", self.level)
             .json("props", props);
 
         match &self.route {
-            Route::Instance(outlet) => outlet.ask(question).await,
+            Route::Instance(sender) => sender.ask(request).await,
             Route::Host(agents) => {
                 let link = agents.link();
-                link.ask(question, |frame| {
+                link.ask(request, |frame| {
                     link.encode(frame).map(|frame| link.push([frame]))
                 })
                 .await

@@ -1,4 +1,4 @@
-//! Trying again within a hook.
+//! A retry helper for use inside hooks.
 
 use std::time::Duration;
 
@@ -25,7 +25,7 @@ pub async fn retry<T, E, F: Future<Output = Result<T, E>>>(
             result => return result,
         }
         tokio::time::sleep(pause).await;
-        attempt = attempt + 1;
+        attempt += 1;
         pause = LONGEST_PAUSE.min(2 * pause);
     }
 }

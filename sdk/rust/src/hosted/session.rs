@@ -1,4 +1,5 @@
-//! Keeps a session with Muster: connects, resumes after a cut, and hands frames to their instances.
+//! Maintains the host's session with Muster: connects, resumes after a dropped connection, and
+//! dispatches frames to their instances.
 
 use std::collections::HashMap;
 use std::convert::Infallible;
@@ -13,27 +14,29 @@ use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout, timeout
 use tokio_util::sync::CancellationToken;
 
 use super::class::Class;
-use super::frame::{Incoming, Outgoing};
-use super::limits::Sizes;
+use super::connection::{InboxSender, InstanceInbox, InstanceInput};
+use super::frame::{IncomingFrame, OutgoingFrame};
+use super::limits::ServerLimits;
 use super::link::Link;
-use super::outlet::{Input, Outlet};
 use super::remote::Agents;
+use super::sender::InstanceSender;
 use crate::Log;
 use crate::error::{Error, Result};
 use crate::http_client::HttpClient;
-use crate::socket::{self, Ended, Reader, Received, Writer};
+use crate::socket::{self, SocketEnd, SocketMessage, SocketReader, SocketWriter};
 
-/// Shorter than Muster's 2 s, so that instances have ended here before they start elsewhere.
+/// This is shorter than the 2 s that Muster waits, so that instances stop here before they start on
+/// another host.
 const RESUME_WITHIN: Duration = Duration::from_millis(1_500);
-/// Shorter than Muster's 8 s, for the same reason.
+/// This is shorter than the 8 s that Muster waits, for the same reason.
 const SILENCE_MAX: Duration = Duration::from_secs(6);
 const ACK_EVERY: Duration = Duration::from_secs(2);
 const CONNECT_WITHIN: Duration = Duration::from_secs(10);
 const PAUSE_MIN: Duration = Duration::from_millis(50);
 const PAUSE_MAX: Duration = Duration::from_secs(2);
 
-/// What outlasts sessions.
-pub struct Runner {
+/// The host's main loop, with the configuration that all its sessions share.
+pub struct SessionRunner {
     pub http: HttpClient,
     pub classes: Vec<Class>,
     pub slots: usize,
@@ -44,13 +47,13 @@ pub struct Runner {
 }
 
 struct Socket {
-    reader: Reader,
-    writer: Writer,
-    welcome: Box<Incoming>,
+    reader: SocketReader,
+    writer: SocketWriter,
+    welcome: Box<IncomingFrame>,
 }
 
-impl Runner {
-    /// Runs one session after the other, until the host has drained or is refused.
+impl SessionRunner {
+    /// Runs one session after another, until the host has drained or Muster rejects it.
     pub async fn run(self) -> Result {
         let mut pause = PAUSE_MIN;
         let mut opened = None;
@@ -72,11 +75,11 @@ impl Runner {
                 }
             };
 
-            // Also after a failed attempt, so that questions fail and do not pile up while Muster
-            // is away.
+            // The link is also renewed after a failed connection attempt, so that requests fail
+            // instead of piling up during an outage.
             self.agents.renew_link();
             let error = match ended {
-                Err(Ended::Refused(error)) => return Err(error),
+                Err(SocketEnd::Refused(error)) => return Err(error),
                 _ if self.drain.is_cancelled() => return Ok(()),
                 Ok(socket) => {
                     opened = Some(socket);
@@ -85,13 +88,13 @@ impl Runner {
                          session",
                     )
                 }
-                Err(Ended::Lost(error) | Ended::Cut(error)) => error,
-                Err(Ended::Closed(code, reason)) => Error::new(format_args!(
+                Err(SocketEnd::Lost(error) | SocketEnd::Cut(error)) => error,
+                Err(SocketEnd::Closed(code, reason)) => Error::new(format_args!(
                     "the WebSocket was closed with {code} {reason}"
                 )),
             };
 
-            // An outage is one line, not one for each attempt.
+            // Log an outage once, and not for each attempt.
             if last_error.as_ref() != Some(&error) {
                 (self.log)(&format!(
                     "no connection to Muster at {}: {error}",
@@ -111,8 +114,9 @@ impl Runner {
         }
     }
 
-    /// If Muster answers an attempt to resume with a new session, this gives that session's socket.
-    async fn session(&self, socket: Socket) -> Result<Socket, Ended> {
+    /// Runs one session. If Muster responds to an attempt to resume by starting a new session, this
+    /// returns the new session's socket.
+    async fn session(&self, socket: Socket) -> Result<Socket, SocketEnd> {
         let names: Vec<&str> = self
             .classes
             .iter()
@@ -149,8 +153,8 @@ impl Runner {
         &self,
         resume: Option<&Session<'_>>,
         deadline: Instant,
-    ) -> Result<Socket, Ended> {
-        let hello = Outgoing::new("hello")
+    ) -> Result<Socket, SocketEnd> {
+        let hello = OutgoingFrame::new("hello")
             .with("library", concat!("rust/", env!("CARGO_PKG_VERSION")))
             .with(
                 "classes",
@@ -172,9 +176,9 @@ impl Runner {
 
             loop {
                 match reader.next().await? {
-                    Received::Ping(payload) => writer.pong(&payload),
-                    Received::Text(text) => {
-                        let welcome = Incoming::read(&text)?;
+                    SocketMessage::Ping(payload) => writer.pong(&payload),
+                    SocketMessage::Text(text) => {
+                        let welcome = IncomingFrame::read(&text)?;
                         if welcome.t == "welcome" {
                             return Ok(Socket {
                                 reader,
@@ -188,55 +192,64 @@ impl Runner {
         };
 
         match timeout_at(deadline, Box::pin(greet)).await {
-            Ok(Err(Ended::Closed(code @ (1002 | 4403), reason))) => Err(refused(code, &reason)),
+            Ok(Err(SocketEnd::Closed(code @ (1002 | 4403), reason))) => Err(refused(code, &reason)),
             Ok(other) => other,
-            Err(_) => Err(Ended::Lost(Error::new(
+            Err(_) => Err(SocketEnd::Lost(Error::new(
                 "the server did not respond in time",
             ))),
         }
     }
 }
 
-impl Drop for Runner {
+impl Drop for SessionRunner {
     fn drop(&mut self) {
         self.agents.link().ended.cancel();
     }
 }
 
-fn refused(code: u16, reason: &str) -> Ended {
-    Ended::Refused(Error::new(format_args!(
+fn refused(code: u16, reason: &str) -> SocketEnd {
+    SocketEnd::Refused(Error::new(format_args!(
         "Muster rejected this host ({code}): {reason}"
     )))
 }
 
-/// Half of the pause to all of it, so that the hosts of a restarted node do not come back at once.
+/// Returns a random duration between half of `pause` and all of it, so that the hosts of a
+/// restarted node do not reconnect all at once.
 fn jitter(pause: Duration) -> Duration {
     pause * (256 + u32::from(RandomState::new().hash_one(()).to_le_bytes()[0])) / 512
 }
 
 struct Session<'a> {
-    runner: &'a Runner,
+    runner: &'a SessionRunner,
     id: String,
     link: Arc<Link>,
-    instances: Arc<Mutex<HashMap<u64, Arc<Outlet>>>>,
+    /// The inboxes of the running instances, by activation number.
+    instances: Arc<Mutex<HashMap<u64, InboxSender>>>,
 }
 
 impl Session<'_> {
-    async fn run(&self, mut socket: Socket) -> Result<Socket, Ended> {
+    async fn run(&self, mut socket: Socket) -> Result<Socket, SocketEnd> {
         loop {
             self.link
-                .rewind(socket.welcome.got, Sizes::of(&socket.welcome))
-                .map_err(Ended::Lost)?;
+                .rewind(
+                    socket.welcome.got,
+                    ServerLimits::from_welcome(&socket.welcome),
+                )
+                .map_err(SocketEnd::Lost)?;
             let (pings, pongs) = mpsc::channel(4);
             let Err(ended) = tokio::select! {
                 ended = self.read(socket.reader, pings) => ended,
                 never = self.write(socket.writer, pongs) => Ok(never),
             };
             match ended {
-                Ended::Closed(4403, reason) => return Err(refused(4403, &reason)),
-                Ended::Closed(1000, _) if self.runner.drain.is_cancelled() => return Err(ended),
-                Ended::Closed(1002, _) | Ended::Lost(_) | Ended::Refused(_) => return Err(ended),
-                Ended::Closed(..) | Ended::Cut(_) => socket = self.resume().await?,
+                SocketEnd::Closed(4403, reason) => return Err(refused(4403, &reason)),
+                SocketEnd::Closed(1000, _) if self.runner.drain.is_cancelled() => {
+                    return Err(ended);
+                }
+                SocketEnd::Closed(1002, _) | SocketEnd::Lost(_) | SocketEnd::Refused(_) => {
+                    return Err(ended);
+                }
+                SocketEnd::Closed(..) | SocketEnd::Cut(_) => socket = self.resume().await?,
             }
 
             if !socket.welcome.resumed {
@@ -245,11 +258,13 @@ impl Session<'_> {
         }
     }
 
-    async fn resume(&self) -> Result<Socket, Ended> {
+    async fn resume(&self) -> Result<Socket, SocketEnd> {
         let deadline = Instant::now() + RESUME_WITHIN;
         loop {
             match self.runner.connect(Some(self), deadline).await {
-                Err(Ended::Cut(_) | Ended::Closed(..)) if Instant::now() + PAUSE_MIN < deadline => {
+                Err(SocketEnd::Cut(_) | SocketEnd::Closed(..))
+                    if Instant::now() + PAUSE_MIN < deadline =>
+                {
                     sleep(PAUSE_MIN).await
                 }
                 other => return other,
@@ -257,14 +272,21 @@ impl Session<'_> {
         }
     }
 
-    async fn write(&self, mut writer: Writer, mut pongs: mpsc::Receiver<Vec<u8>>) -> Infallible {
+    async fn write(
+        &self,
+        mut writer: SocketWriter,
+        mut pongs: mpsc::Receiver<Vec<u8>>,
+    ) -> Infallible {
         let mut acks = interval(ACK_EVERY);
         acks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             let batch = self.link.next_batch();
-            batch.iter().for_each(|frame| writer.text(frame));
+            for frame in &batch {
+                writer.text(frame);
+            }
             if writer.flush().await.is_err() {
-                // The reader notices too, and may first find a close frame that says why.
+                // The reader will detect the failure too, and may first receive a close frame with
+                // the reason.
                 return pending().await;
             }
 
@@ -280,28 +302,27 @@ impl Session<'_> {
 
     async fn read(
         &self,
-        mut reader: Reader,
+        mut reader: SocketReader,
         pings: mpsc::Sender<Vec<u8>>,
-    ) -> Result<Infallible, Ended> {
+    ) -> Result<Infallible, SocketEnd> {
         loop {
             let since = Instant::now();
-            // A process that was frozen finds frames waiting, of instances that run elsewhere by
-            // now.
-            let received = timeout(SILENCE_MAX, reader.next())
-                .await
-                .ok()
-                .filter(|_| since.elapsed() < SILENCE_MAX);
-            match received
-                .ok_or_else(|| Ended::Lost(Error::new("the server stopped responding")))??
-            {
-                Received::Ping(payload) => drop(pings.try_send(payload)),
-                Received::Text(text) => self.dispatch(&text).map_err(Ended::Lost)?,
+            let received = match timeout(SILENCE_MAX, reader.next()).await {
+                // A process that was frozen finds stale frames, for instances that have since moved
+                // to other hosts.
+                Ok(received) if since.elapsed() < SILENCE_MAX => received?,
+                _ => return Err(SocketEnd::Lost(Error::new("the server stopped responding"))),
+            };
+
+            match received {
+                SocketMessage::Ping(payload) => drop(pings.try_send(payload)),
+                SocketMessage::Text(text) => self.dispatch(&text).map_err(SocketEnd::Lost)?,
             }
         }
     }
 
     fn dispatch(&self, text: &[u8]) -> Result {
-        let frame = Incoming::read(text)?;
+        let frame = IncomingFrame::read(text)?;
         if frame.t == "ack" {
             return self.link.acknowledge(frame.got);
         }
@@ -309,17 +330,17 @@ impl Session<'_> {
         self.link.count_received(text.len());
         match (frame.t.as_str(), frame.i) {
             ("answer", _) => {
-                let answer = match frame.error {
+                let response = match frame.error {
                     None => Ok(frame.value),
                     Some(error) if frame.retry => Err(Error::retryable(error)),
                     Some(error) => Err(Error::new(error)),
                 };
-                self.link.answer(frame.q, answer);
+                self.link.resolve_request(frame.q, response);
             }
             ("start", Some(number)) => self.start(number, frame),
             (_, Some(number)) => {
-                if let Some(outlet) = self.instances.lock().get(&number) {
-                    outlet.post(Input::Frame(frame));
+                if let Some(inbox) = self.instances.lock().get(&number) {
+                    inbox.post(InstanceInput::Frame(frame));
                 }
             }
             (_, None) => {}
@@ -328,25 +349,27 @@ impl Session<'_> {
         Ok(())
     }
 
-    fn start(&self, number: u64, frame: Box<Incoming>) {
-        let (outlet, inbox) = Outlet::new(self.link.clone(), number, self.runner.log.clone());
+    fn start(&self, number: u64, frame: Box<IncomingFrame>) {
+        let sender = InstanceSender::new(self.link.clone(), number, self.runner.log.clone());
         let Some(class) = self
             .runner
             .classes
             .iter()
             .find(|class| class.name == frame.class)
         else {
-            return outlet.fail(0, "the requested class is not registered on this host");
+            return sender.fail(0, "the requested class is not registered on this host");
         };
 
+        let inbox = InstanceInbox::new();
         let instances = self.instances.clone();
-        instances.lock().insert(number, outlet.clone());
-        let life = (class.start)(frame, outlet.clone(), inbox);
+        instances.lock().insert(number, inbox.sender.clone());
+
+        let running = (class.start)(frame, sender.clone(), inbox);
         tokio::spawn(async move {
             tokio::select! {
                 biased;
-                () = outlet.ended.cancelled() => {}
-                () = life => {}
+                () = sender.ended.cancelled() => {}
+                () = running => {}
             }
             instances.lock().remove(&number);
         });

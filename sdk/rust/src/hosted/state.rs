@@ -1,27 +1,17 @@
-//! The state that an instance shares with its clients.
+//! The context's methods for the state that an instance shares with its clients.
 
 use std::sync::Arc;
 
 use serde_json::Value;
 
-use super::agent::Agent;
+use super::agent::{Agent, Context, Source};
 use super::connection::Connection;
-use super::context::Context;
-use super::frame::{Json, Outgoing};
-use super::limits;
-use super::outlet::{Outlet, stopped};
+use super::frame::{LazyJson, OutgoingFrame};
+use super::sender::{InstanceSender, stopped};
 use crate::error::{Error, Result};
+use crate::limits::check_size;
 
 pub const READONLY: &str = "Connection is readonly";
-
-/// The origin of a state change.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Source<'a> {
-    /// The agent's own code.
-    Server,
-    /// A client that called `setState`.
-    Client(&'a Connection),
-}
 
 impl<A: Agent> Context<A> {
     /// A snapshot of the state.
@@ -51,18 +41,18 @@ impl<A: Agent> Context<A> {
     pub fn update<T>(&self, change: impl FnOnce(&mut A::State) -> T) -> Result<T> {
         self.change_state(None, |current| {
             let mut next = current.clone();
-            let given = change(&mut next);
-            Ok((next, given))
+            let result = change(&mut next);
+            Ok((next, result))
         })
     }
 
-    pub(crate) fn accept_write(&self, writer: &Connection, written: &Json) -> Result {
+    pub(crate) fn accept_write(&self, writer: &Connection, written: &LazyJson) -> Result {
         self.change_state(Some((writer, written)), |_| Ok((written.read()?, ())))
     }
 
     fn change_state<T>(
         &self,
-        write: Option<(&Connection, &Json)>,
+        write: Option<(&Connection, &LazyJson)>,
         change: impl FnOnce(&A::State) -> Result<(A::State, T)>,
     ) -> Result<T> {
         if self.connection().is_some_and(Connection::is_readonly) {
@@ -74,18 +64,19 @@ impl<A: Agent> Context<A> {
         let _changing = writing.state.try_borrow_mut().map_err(|_| {
             Error::new("state updates cannot be nested: finish the current update before you start another")
         })?;
-        let (next, given) = change(&self.state())?;
+        let (next, result) = change(&self.state())?;
         let (writer, written) = write.unzip();
         agent.validate(&next, writer.map_or(Source::Server, Source::Client))?;
 
-        let json = encode::<A>(&next, self.outlet())?;
-        let frame = || Outgoing::new("state").json("value", &json);
-        self.outlet()
+        let json = encode::<A>(&next, self.sender())?;
+        let frame = || OutgoingFrame::new("state").json("value", &json);
+        self.sender()
             .send(frame().maybe("from", writer.map(Connection::number)))?;
 
-        // A writer is not sent its own write, but the type may have dropped or added fields.
+        // Muster does not echo a write to its writer. If deserializing dropped or added fields,
+        // send the state again so that the writer sees it too.
         if written.is_some_and(|written| !is_same_json(written, &json)) {
-            self.outlet().notify(frame());
+            self.sender().notify(frame());
         }
 
         let next = Arc::new(next);
@@ -101,12 +92,12 @@ impl<A: Agent> Context<A> {
                 )
                 .await
         });
-        Ok(given)
+        Ok(result)
     }
 }
 
-/// The state that a start begins with.
-pub fn load<A: Agent>(agent: &A, outlet: &Outlet, stored: &Json) -> Result<A::State> {
+/// Returns the state with which an instance starts.
+pub fn load<A: Agent>(agent: &A, sender: &InstanceSender, stored: &LazyJson) -> Result<A::State> {
     if stored.is_present() {
         return stored.read().map_err(|error| {
             Error::new(format_args!(
@@ -119,20 +110,21 @@ pub fn load<A: Agent>(agent: &A, outlet: &Outlet, stored: &Json) -> Result<A::St
         return Ok(A::State::default());
     };
 
-    outlet.send_control(Outgoing::new("state").json("value", &encode::<A>(&initial, outlet)?))?;
+    sender
+        .send_control(OutgoingFrame::new("state").json("value", &encode::<A>(&initial, sender)?))?;
     Ok(initial)
 }
 
-fn encode<A: Agent>(state: &A::State, outlet: &Outlet) -> Result<Json> {
-    let json = Json::of(state)?;
-    limits::check(
+fn encode<A: Agent>(state: &A::State, sender: &InstanceSender) -> Result<LazyJson> {
+    let json = LazyJson::from_value(state)?;
+    check_size(
         "the state",
         json.text().len(),
-        outlet.link.sizes().message_bytes_max,
+        sender.link.sizes().message_bytes_max,
     )?;
 
-    // NaN, for one, is written as `null`. Once stored, it would keep the instance from ever
-    // starting again.
+    // The JSON must be readable again. For example, NaN is written as `null`, and once stored it
+    // would prevent the instance from ever starting.
     json.read::<A::State>().map_err(|error| {
         Error::new(format_args!(
             "the new state was not saved, because its JSON cannot be deserialized as `State`. Check for \
@@ -142,8 +134,8 @@ fn encode<A: Agent>(state: &A::State, outlet: &Outlet) -> Result<Json> {
     Ok(json)
 }
 
-/// Equal as JavaScript reads them, where `1` is `1.0`.
-fn is_same_json(a: &Json, b: &Json) -> bool {
+/// Compares JSON as JavaScript would, where `1` equals `1.0`.
+fn is_same_json(a: &LazyJson, b: &LazyJson) -> bool {
     fn same(a: &Value, b: &Value) -> bool {
         match (a, b) {
             (Value::Number(a), Value::Number(b)) => a.as_f64() == b.as_f64(),

@@ -1,4 +1,4 @@
-//! Tasks of the marketplace.
+//! The tasks that a hosted agent receives, and the stream to which it writes their output.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -6,8 +6,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use super::call::Flow;
-use super::frame::Outgoing;
+use super::call::ReplyStream;
+use super::frame::OutgoingFrame;
 use crate::error::Result;
 
 /// A task that was assigned to a hosted agent. Worker handlers receive a
@@ -74,14 +74,14 @@ impl<T: Into<String>> From<T> for Chunk {
 
 /// Writes a task's stream.
 pub struct TaskStream {
-    flow: Arc<Flow>,
+    reply_stream: Arc<ReplyStream>,
     sent_bytes: AtomicU64,
 }
 
 impl TaskStream {
-    pub(crate) fn new(flow: Arc<Flow>) -> Self {
+    pub(crate) fn new(reply_stream: Arc<ReplyStream>) -> Self {
         Self {
-            flow,
+            reply_stream,
             sent_bytes: AtomicU64::new(0),
         }
     }
@@ -94,12 +94,12 @@ impl TaskStream {
     pub async fn send(&self, chunk: impl Into<Chunk>) -> Result {
         let chunk = chunk.into();
         let bytes = serde_json::to_vec(&chunk)?.len() as u64;
-        self.flow
-            .send(Outgoing::part(self.flow.event).with("value", chunk))?;
+        self.reply_stream
+            .send(OutgoingFrame::part(self.reply_stream.event).with("value", chunk))?;
         let sent = self.sent_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes;
-        self.flow
+        self.reply_stream
             .cancelled
-            .run_until_cancelled(self.flow.wait_for_reader(sent))
+            .run_until_cancelled(self.reply_stream.wait_for_reader(sent))
             .await;
         Ok(())
     }

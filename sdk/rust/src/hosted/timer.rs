@@ -1,14 +1,12 @@
-//! Timers and the queue. Muster keeps both, and wakes the instance for them.
+//! The types that describe timers and queued items. Muster stores both, and wakes the instance when
+//! one is due.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use super::agent::Agent;
-use super::context::Context;
-use super::frame::Outgoing;
-use crate::error::Result;
+use super::frame::OutgoingFrame;
 
 /// When a timer runs.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -82,8 +80,8 @@ impl Schedule {
         }
     }
 
-    fn question(self) -> Outgoing {
-        let question = Outgoing::ask("schedule")
+    pub(super) fn into_request(self) -> OutgoingFrame {
+        let request = OutgoingFrame::ask("schedule")
             .maybe("id", self.id)
             .maybe("idempotent", self.idempotent)
             .maybe("attempts", self.attempts)
@@ -94,16 +92,16 @@ impl Schedule {
             );
 
         match self.when {
-            When::At(time) => question.with(
+            When::At(time) => request.with(
                 "at",
                 time.duration_since(UNIX_EPOCH)
                     .unwrap_or_default()
                     .as_millis(),
             ),
-            When::After(delay) => question.with("after_s", delay.as_secs_f64()),
-            When::Every(interval) => question.with("every_s", interval.as_secs_f64()),
-            When::Cron(expression) => question.with("cron", expression),
-            When::Queued => question.with("queue", true),
+            When::After(delay) => request.with("after_s", delay.as_secs_f64()),
+            When::Every(interval) => request.with("every_s", interval.as_secs_f64()),
+            When::Cron(expression) => request.with("cron", expression),
+            When::Queued => request.with("queue", true),
         }
     }
 }
@@ -133,104 +131,4 @@ pub struct Timer {
     pub attempts: u32,
     /// The number of the current try, starting at 1. Outside `on_timer`, the value is 0.
     pub attempt: u32,
-}
-
-#[derive(Deserialize)]
-struct Page {
-    list: Vec<Timer>,
-    #[serde(default)]
-    more: bool,
-}
-
-impl<A: Agent> Context<A> {
-    /// Schedules a call to [`Agent::on_timer`]. The call runs at least once, even if the host or
-    /// the server restarts.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the time is invalid or the payload is larger than 64 KiB. Also fails if the
-    /// instance already has 10,000 timers or has stopped.
-    pub async fn schedule(
-        &self,
-        when: impl Into<Schedule>,
-        call: &str,
-        payload: impl Serialize,
-    ) -> Result<Timer> {
-        let question = when
-            .into()
-            .question()
-            .with("call", call)
-            .with("payload", payload);
-        self.outlet().ask(question).await?.read()
-    }
-
-    /// Adds an item to the queue. Items are passed to [`Agent::on_timer`] in order, one at a time.
-    ///
-    /// # Errors
-    ///
-    /// Fails for the same reasons as [`Context::schedule`].
-    pub async fn queue(&self, call: &str, payload: impl Serialize) -> Result<Timer> {
-        self.schedule(When::Queued, call, payload).await
-    }
-
-    /// Returns all timers and queued items, in the order in which they will run.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the store is unavailable or the instance has stopped.
-    pub async fn timers(&self) -> Result<Vec<Timer>> {
-        let mut timers = Vec::new();
-        loop {
-            let page: Page = self
-                .outlet()
-                .ask(Outgoing::ask("schedules").with("skip", timers.len()))
-                .await?
-                .read()?;
-            timers.extend(page.list);
-            if !page.more {
-                return Ok(timers);
-            }
-        }
-    }
-
-    /// Returns the timer or queued item with this id.
-    ///
-    /// # Errors
-    ///
-    /// Fails for the same reasons as [`Context::timers`].
-    pub async fn timer(&self, id: &str) -> Result<Option<Timer>> {
-        Ok(self
-            .outlet()
-            .ask(Outgoing::ask("schedules").with("id", id))
-            .await?
-            .read::<Page>()?
-            .list
-            .pop())
-    }
-
-    /// Removes the timers and queued items for which `which` returns true. Returns the number
-    /// removed.
-    ///
-    /// # Errors
-    ///
-    /// Fails for the same reasons as [`Context::timers`].
-    pub async fn cancel_timers(&self, which: impl Fn(&Timer) -> bool) -> Result<usize> {
-        let mut cancelled = 0;
-        for timer in self.timers().await? {
-            cancelled += usize::from(which(&timer) && self.cancel_timer(&timer.id).await?);
-        }
-        Ok(cancelled)
-    }
-
-    /// Removes a timer or queued item, and returns whether it existed.
-    ///
-    /// # Errors
-    ///
-    /// Fails for the same reasons as [`Context::timers`].
-    pub async fn cancel_timer(&self, id: &str) -> Result<bool> {
-        self.outlet()
-            .ask(Outgoing::ask("cancel").with("id", id))
-            .await?
-            .read()
-    }
 }

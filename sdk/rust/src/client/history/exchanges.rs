@@ -1,4 +1,5 @@
-//! Puts a history in the order that the strictest providers and chat templates demand.
+//! Reorders a history into the sequence that the strictest model providers and chat templates
+//! require.
 //!
 //! At most one system message comes first. Then the user and the assistant alternate, beginning
 //! with the user. Before the assistant answers it may call tools, and each call has an id of its
@@ -6,26 +7,91 @@
 
 use std::collections::{HashMap, HashSet};
 
+use serde::Deserialize;
+use serde::de::IgnoredAny;
 use serde_json::{Map, Value, json};
 
-use super::HistoryMessage;
-use super::files::{File, without_files};
+use super::files::{HistoryFile, without_files};
+use super::message::HistoryMessage;
 use super::reasoning::{Reasoning, is_reasoning};
-use crate::client::{as_text, items, text};
-use crate::older_lists::has_older_lists;
+use crate::json::{as_text, object_or_default, objects_or_default, or_default, view};
+use crate::legacy_lists::uses_legacy_lists;
+use crate::parts::{DataPart, PartView};
 
 const NO_MESSAGE: &str = "[No message]";
 const NO_ANSWER: &str = "[No answer]";
 const NO_RESULT: &str = "[No result]";
-/// OpenAI's limits.
+/// OpenAI's limits on the length of a tool call's id and of a tool's name.
 const CALL_ID_CHARS_MAX: usize = 40;
 const NAME_CHARS_MAX: usize = 64;
-/// A longer text may be why its turn has failed. In characters, or for a file in bytes.
-const HARMLESS_LENGTH_MAX: usize = 32 * 1024;
+/// Text longer than this may be the reason why its turn failed. The unit is characters, or bytes
+/// for a file.
+const SUSPECT_LENGTH_MAX: usize = 32 * 1024;
+
+/// The outcome of a tool call, from a `tool_result` part or from a client's answer.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct ToolResult {
+    output: Value,
+    error: Value,
+    #[serde(deserialize_with = "or_default")]
+    denied: bool,
+}
+
+/// A `wait` part, which lists the questions that a task has asked.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct WaitPart {
+    #[serde(deserialize_with = "objects_or_default")]
+    questions: Vec<AskedQuestion>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct AskedQuestion {
+    #[serde(deserialize_with = "or_default")]
+    id: String,
+    #[serde(deserialize_with = "or_default")]
+    kind: String,
+    /// The id of the tool call that the question is about.
+    #[serde(deserialize_with = "or_default")]
+    call: Option<String>,
+    /// Present if a child task asked the question.
+    task_id: Option<IgnoredAny>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct AnswerPart<'a> {
+    #[serde(deserialize_with = "or_default")]
+    question: &'a str,
+    /// The reason for denying an approval.
+    #[serde(deserialize_with = "or_default")]
+    reason: &'a str,
+    value: Value,
+    error: Value,
+}
+
+/// A `raw` part from the OpenAI protocol.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct RawPart {
+    #[serde(deserialize_with = "object_or_default")]
+    event: RawEvent,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct RawEvent {
+    delta: Value,
+}
 
 pub(super) struct ToolCall {
     pub part: Value,
+    /// An id that is unique in the history and valid for every provider.
     pub id: String,
+    /// The id that the call has in the history.
+    original_id: Option<String>,
     pub result: String,
     pub is_error: bool,
     has_result: bool,
@@ -33,14 +99,12 @@ pub(super) struct ToolCall {
 
 impl ToolCall {
     pub fn name(&self) -> String {
-        let given = self.part["name"]
-            .as_str()
-            .filter(|name| !name.is_empty())
-            .unwrap_or("tool");
+        let name = PartView::new(&self.part).name;
+        let given = if name.is_empty() { "tool" } else { name };
         let characters = given.chars().take(NAME_CHARS_MAX);
         characters
             .map(|character| {
-                if suits_names(character) {
+                if is_name_character(character) {
                     character
                 } else {
                     '_'
@@ -50,46 +114,51 @@ impl ToolCall {
     }
 
     pub fn arguments(&self) -> Value {
-        // A turn that was stopped may end within the arguments.
+        // If the turn was stopped, the arguments may be incomplete JSON.
         let arguments: Map<String, Value> =
-            serde_json::from_str(text(&self.part["arguments"])).unwrap_or_default();
+            serde_json::from_str(PartView::new(&self.part).arguments).unwrap_or_default();
         Value::Object(arguments)
     }
 
-    fn is_open(&self, id: &str) -> bool {
-        self.part["id"] == id && !self.has_result
+    fn has_original_id(&self, id: &str) -> bool {
+        self.original_id.as_deref() == Some(id)
     }
 
-    fn end(&mut self, result: &Value, is_suspect: bool) {
-        let error = if result["denied"] == true {
-            &json!("denied")
+    fn is_open(&self, id: &str) -> bool {
+        self.has_original_id(id) && !self.has_result
+    }
+
+    fn set_result(&mut self, result: ToolResult, is_suspect: bool) {
+        let error = if result.denied {
+            json!("denied")
         } else {
-            &result["error"]
+            result.error
         };
         self.has_result = true;
         self.is_error = !error.is_null();
 
-        let said = as_text(&without_files(if self.is_error {
-            error
+        let outcome = if self.is_error {
+            &error
         } else {
-            &result["output"]
-        }));
+            &result.output
+        };
+        let content = as_text(&without_files(outcome));
 
-        // Anthropic refuses an error without a text.
-        self.result = if self.is_error && is_blank(&said) {
+        // Anthropic rejects an error that has no text.
+        self.result = if self.is_error && is_blank(&content) {
             "error".into()
         } else {
-            shown(said, is_suspect)
+            truncate_if_suspect(content, is_suspect)
         };
     }
 }
 
-/// What every provider takes as one message, with the results of its tool calls.
+/// The content that becomes one provider message, together with the results of its tool calls.
 #[derive(Default)]
 pub(super) struct Exchange {
     pub role: &'static str,
     pub paragraphs: Vec<String>,
-    pub files: Vec<File>,
+    pub files: Vec<HistoryFile>,
     pub calls: Vec<ToolCall>,
     pub reasoning: Reasoning,
 }
@@ -145,21 +214,25 @@ impl Exchange {
     }
 }
 
-/// A file that does not suit the API becomes text.
-pub(super) fn exchanges_of(messages: &[HistoryMessage], suits: fn(&File) -> bool) -> Vec<Exchange> {
-    let mut reader = Reader::default();
-    for (place, message) in messages.iter().enumerate() {
-        reader.read(message, place + 1 == messages.len(), suits);
+/// Converts messages into exchanges. A file for which `is_supported` returns false is replaced with
+/// text.
+pub(super) fn to_exchanges(
+    messages: &[HistoryMessage],
+    is_supported: fn(&HistoryFile) -> bool,
+) -> Vec<Exchange> {
+    let mut reader = ExchangeBuilder::default();
+    for (index, message) in messages.iter().enumerate() {
+        reader.read(message, index + 1 == messages.len(), is_supported);
     }
 
-    let mut said = reader.exchanges;
-    said.retain(|exchange| exchange.role == "user" || !exchange.is_empty());
-    if said.is_empty() {
-        return said;
+    let mut exchanges = reader.exchanges;
+    exchanges.retain(|exchange| exchange.role == "user" || !exchange.is_empty());
+    if exchanges.is_empty() {
+        return exchanges;
     }
 
     let (system, others): (Vec<Exchange>, Vec<Exchange>) =
-        said.into_iter().partition(Exchange::is_system);
+        exchanges.into_iter().partition(Exchange::is_system);
     system
         .into_iter()
         .reduce(Exchange::followed_by)
@@ -186,29 +259,34 @@ fn alternating(exchanges: Vec<Exchange>) -> Vec<Exchange> {
     listed
 }
 
-/// Splits messages into exchanges, and gives each result to its call.
+/// Splits messages into exchanges, and matches each tool result to its call.
 #[derive(Default)]
-struct Reader {
+struct ExchangeBuilder {
     exchanges: Vec<Exchange>,
-    /// Whether the last exchange is of the message that is being read.
+    /// Whether the last exchange belongs to the message that is being read.
     is_open: bool,
-    /// Whether a text would continue the last paragraph.
+    /// Whether the next text part continues the last paragraph.
     is_in_text: bool,
     is_suspect: bool,
-    /// By a call's id in the history: the place of the newest exchange with such a call. Some
-    /// models count anew in each reply.
-    callers: HashMap<String, usize>,
-    /// The calls that the client was asked to run, by the ids of their questions.
-    asked: HashMap<String, String>,
-    /// The calls that need approval, by the ids of their questions.
+    /// Maps a call's original id to the index of the newest exchange that has a call with that id.
+    /// Some models reuse ids in each reply.
+    call_exchanges: HashMap<String, usize>,
+    /// Maps a question's id to the id of the tool call that the client was asked to run.
+    client_calls: HashMap<String, String>,
+    /// Maps a question's id to the id of the tool call that needs approval.
     approvals: HashMap<String, String>,
-    /// The reasons for denials, by their calls.
+    /// Maps a call's id to the reason why it was denied.
     reasons: HashMap<String, String>,
     ids: HashSet<String>,
 }
 
-impl Reader {
-    fn read(&mut self, message: &HistoryMessage, is_last: bool, suits: fn(&File) -> bool) {
+impl ExchangeBuilder {
+    fn read(
+        &mut self,
+        message: &HistoryMessage,
+        is_last: bool,
+        is_supported: fn(&HistoryFile) -> bool,
+    ) {
         let roles = ["system", "developer", "assistant", "tool"];
         let role = roles
             .into_iter()
@@ -216,23 +294,31 @@ impl Reader {
             .unwrap_or("user");
         self.is_open = false;
         self.is_suspect = !matches!(role, "system" | "developer")
-            && message.parts.iter().any(|part| part["suspect"] == true);
+            && message.parts.iter().any(|part| PartView::new(part).suspect);
 
-        for part in message.parts.iter().filter(|part| part["parent"].is_null()) {
+        for part in message
+            .parts
+            .iter()
+            .filter(|part| PartView::new(part).parent.is_none())
+        {
             self.read_tools(part);
             if role != "tool" {
-                self.read_content(role, part, is_last, suits);
+                self.read_content(role, part, is_last, is_supported);
             }
         }
 
         if role == "tool" && !message.text.is_empty() {
-            self.add_result("", &json!({ "output": message.text }));
+            let result = ToolResult {
+                output: json!(message.text),
+                ..ToolResult::default()
+            };
+            self.add_result("", result);
         }
 
-        // A later message may still bring a result, but it replaces none.
+        // A later message may still add a missing result, but must not replace an existing result.
         let exchanges = &self.exchanges;
-        self.callers
-            .retain(|id, place| exchanges[*place].calls.iter().any(|call| call.is_open(id)));
+        self.call_exchanges
+            .retain(|id, index| exchanges[*index].calls.iter().any(|call| call.is_open(id)));
     }
 
     fn read_content(
@@ -240,24 +326,24 @@ impl Reader {
         role: &'static str,
         part: &Value,
         is_last: bool,
-        suits: fn(&File) -> bool,
+        is_supported: fn(&HistoryFile) -> bool,
     ) {
-        let said = text(&part["text"]);
-        let protocol = text(&part["protocol"]);
-        match text(&part["type"]) {
-            "text" => self.add_text(role, said),
-            "message" if !is_blank(said) => self.add_paragraph("user", said.to_owned()),
-            "data" if role != "assistant" || part["name"] == "output" => {
-                self.add_paragraph(role, as_text(&part["data"]));
+        let fields = PartView::new(part);
+        let content = fields.text();
+        match fields.kind {
+            "text" => self.add_text(role, content),
+            "message" if !is_blank(content) => self.add_paragraph("user", content.to_owned()),
+            "data" if role != "assistant" || fields.name == "output" => {
+                self.add_paragraph(role, as_text(&view::<DataPart>(part).data));
             }
             "file" => {
-                let file = File::of(part, is_last);
+                let file = HistoryFile::from_part(part, is_last);
                 if self.is_suspect {
                     self.exchange(role)
                         .paragraphs
-                        .push(file.to_text(HARMLESS_LENGTH_MAX));
+                        .push(file.to_text(SUSPECT_LENGTH_MAX));
                     self.is_in_text = false;
-                } else if role == "user" && suits(&file) {
+                } else if role == "user" && is_supported(&file) {
                     self.exchange(role).files.push(file);
                     self.is_in_text = false;
                 } else {
@@ -265,63 +351,62 @@ impl Reader {
                 }
             }
             "reasoning" if role == "assistant" => self.exchange(role).reasoning.add(part),
-            // These doors keep an attachment that has no URL as a raw part.
-            "raw" if role == "user" && matches!(protocol, "openai" | "ag-ui") => {
+            // These protocol endpoints store an attachment that has no URL as a raw part.
+            "raw" if role == "user" && matches!(fields.protocol, "openai" | "ag-ui") => {
                 self.add_paragraph(role, "[Attachment, not shown]".to_owned());
             }
-            "raw"
-                if role == "assistant"
-                    && protocol == "openai"
-                    && is_reasoning(&part["event"]["delta"]) =>
-            {
-                let place = self.reply();
-                self.exchanges[place]
-                    .reasoning
-                    .deltas
-                    .push(part["event"]["delta"].clone());
+            "raw" if role == "assistant" && fields.protocol == "openai" => {
+                let delta = view::<RawPart>(part).event.delta;
+                if is_reasoning(&delta) {
+                    let index = self.reply_index();
+                    self.exchanges[index].reasoning.deltas.push(delta);
+                }
             }
             _ => {}
         }
     }
 
     fn read_tools(&mut self, part: &Value) {
-        match text(&part["type"]) {
+        let fields = PartView::new(part);
+        match fields.kind {
             "tool_call" => _ = self.add_call(part.clone()),
             "tool_result" => {
-                let call = text(&part["call"]);
-                match self.reasons.remove(call) {
-                    Some(reason)
-                        if !reason.is_empty() && part["denied"] == true && !has_older_lists() =>
-                    {
-                        self.add_result(call, &json!({ "error": format!("denied: {reason}") }));
-                    }
-                    _ => self.add_result(call, part),
+                let mut result: ToolResult = view(part);
+                let reason = self.reasons.remove(fields.call).unwrap_or_default();
+                if result.denied && !reason.is_empty() && !uses_legacy_lists() {
+                    result = ToolResult {
+                        error: json!(format!("denied: {reason}")),
+                        ..ToolResult::default()
+                    };
                 }
+                self.add_result(fields.call, result);
             }
             "wait" => {
-                for question in items(&part["questions"]) {
-                    let calls = match text(&question["kind"]) {
-                        "tool" => &mut self.asked,
+                for question in view::<WaitPart>(part).questions {
+                    let calls = match question.kind.as_str() {
+                        "tool" => &mut self.client_calls,
                         "approval" => &mut self.approvals,
                         _ => continue,
                     };
-                    if question["task_id"].is_null() && question["call"].is_string() {
-                        calls.insert(
-                            text(&question["id"]).to_owned(),
-                            text(&question["call"]).to_owned(),
-                        );
+                    if question.task_id.is_none()
+                        && let Some(call_id) = question.call
+                    {
+                        calls.insert(question.id, call_id);
                     }
                 }
             }
             "answer" => {
-                if let Some(call) = self.approvals.remove(text(&part["question"])) {
-                    self.reasons.insert(call, text(&part["reason"]).to_owned());
+                let answer: AnswerPart<'_> = view(part);
+                if let Some(call_id) = self.approvals.remove(answer.question) {
+                    self.reasons.insert(call_id, answer.reason.to_owned());
                 }
-                if let Some(call) = self.asked.remove(text(&part["question"])) {
-                    self.add_result(
-                        &call,
-                        &json!({ "output": part["value"], "error": part["error"] }),
-                    );
+                if let Some(call_id) = self.client_calls.remove(answer.question) {
+                    let result = ToolResult {
+                        output: answer.value,
+                        error: answer.error,
+                        denied: false,
+                    };
+                    self.add_result(&call_id, result);
                 }
             }
             _ => {}
@@ -340,17 +425,19 @@ impl Reader {
         self.is_in_text = false;
     }
 
-    /// The exchange for content, which providers want before the calls.
+    /// Returns the exchange to which content is added. Providers require content to precede tool
+    /// calls, so content after a call starts a new exchange.
     fn exchange(&mut self, role: &'static str) -> &mut Exchange {
         if self.last(role).is_none_or(Exchange::has_calls) {
             self.begin(role);
         }
-        let place = self.exchanges.len() - 1;
-        &mut self.exchanges[place]
+        let index = self.exchanges.len() - 1;
+        &mut self.exchanges[index]
     }
 
-    /// The place of the exchange for a call. After a result the model has replied anew.
-    fn reply(&mut self) -> usize {
+    /// Returns the index of the exchange to which a tool call is added. A call that follows a
+    /// result belongs to a new reply of the model.
+    fn reply_index(&mut self) -> usize {
         if self
             .last("assistant")
             .is_none_or(|last| last.calls.iter().any(|call| call.has_result))
@@ -361,15 +448,15 @@ impl Reader {
     }
 
     fn add_paragraph(&mut self, role: &'static str, paragraph: String) {
-        let paragraph = shown(paragraph, self.is_suspect);
+        let paragraph = truncate_if_suspect(paragraph, self.is_suspect);
         self.exchange(role).paragraphs.push(paragraph);
         self.is_in_text = false;
     }
 
-    fn add_text(&mut self, role: &'static str, said: &str) {
+    fn add_text(&mut self, role: &'static str, content: &str) {
         let has_calls = self.last(role).map(Exchange::has_calls);
         // Some models write a line break between parallel calls.
-        if has_calls == Some(true) && is_blank(said) {
+        if has_calls == Some(true) && is_blank(content) {
             return;
         }
 
@@ -377,18 +464,20 @@ impl Reader {
         let is_suspect = self.is_suspect;
         let paragraphs = &mut self.exchange(role).paragraphs;
         let begun = paragraphs.pop_if(|_| continues).unwrap_or_default();
-        paragraphs.push(shown(begun + said, is_suspect));
+        paragraphs.push(truncate_if_suspect(begun + content, is_suspect));
         self.is_in_text = true;
     }
 
-    /// Returns the place of the call's exchange.
+    /// Adds a tool call, and returns the index of its exchange.
     fn add_call(&mut self, part: Value) -> usize {
-        let place = self.reply();
-        let mut id = text(&part["id"]).to_owned();
-        self.callers.insert(id.clone(), place);
+        let index = self.reply_index();
+        let original_id = PartView::new(&part).id.map(str::to_owned);
+        let mut id = original_id.clone().unwrap_or_default();
+        self.call_exchanges.insert(id.clone(), index);
+
         let mut number = self.ids.len();
         while !is_call_id(&id) || !self.ids.insert(id.clone()) {
-            // Nine letters and digits, which is the only form that Mistral takes.
+            // Mistral accepts only ids of exactly nine letters and digits.
             id = format!("call{number:05}");
             number += 1;
         }
@@ -396,55 +485,60 @@ impl Reader {
         let call = ToolCall {
             part,
             id,
+            original_id,
             result: NO_RESULT.to_owned(),
             is_error: true,
             has_result: false,
         };
-        self.exchanges[place].calls.push(call);
-        place
+        self.exchanges[index].calls.push(call);
+        index
     }
 
-    fn add_result(&mut self, id: &str, result: &Value) {
-        // No API takes a result without a call, and as a user's message it would pass for an
-        // instruction.
-        let known = self.callers.get(id).copied();
-        let place = known.unwrap_or_else(|| self.add_call(json!({ "id": id })));
-        let calls = &mut self.exchanges[place].calls;
+    fn add_result(&mut self, id: &str, result: ToolResult) {
+        // A result without a call gets a placeholder call. No API accepts such a result alone, and
+        // as a user message it could be mistaken for an instruction.
+        let known = self.call_exchanges.get(id).copied();
+        let index = known.unwrap_or_else(|| self.add_call(json!({ "id": id })));
+        let calls = &mut self.exchanges[index].calls;
         let open = calls.iter().position(|call| call.is_open(id));
-        if let Some(own) = open.or_else(|| calls.iter().rposition(|call| call.part["id"] == id)) {
-            calls[own].end(result, self.is_suspect);
+        if let Some(call_index) =
+            open.or_else(|| calls.iter().rposition(|call| call.has_original_id(id)))
+        {
+            calls[call_index].set_result(result, self.is_suspect);
         }
     }
 }
 
-/// Of a suspect message's long text, only both ends.
-fn shown(said: String, is_suspect: bool) -> String {
-    if !is_suspect || said.chars().count() <= HARMLESS_LENGTH_MAX {
-        return said;
+/// Removes the middle of a long text, if its message may have caused a turn to fail.
+fn truncate_if_suspect(content: String, is_suspect: bool) -> String {
+    if !is_suspect || content.chars().count() <= SUSPECT_LENGTH_MAX {
+        return content;
     }
-    let half = HARMLESS_LENGTH_MAX / 2;
-    let end = said.chars().skip(said.chars().count() - half);
-    said.chars()
+    let half = SUSPECT_LENGTH_MAX / 2;
+    let end = content.chars().skip(content.chars().count() - half);
+    content
+        .chars()
         .take(half)
         .chain(" […] ".chars())
         .chain(end)
         .collect()
 }
 
-/// What Anthropic allows in a call's id, and OpenAI in a tool's name.
-fn suits_names(character: char) -> bool {
+/// Returns whether Anthropic allows the character in a call's id, and OpenAI in a tool's name.
+fn is_name_character(character: char) -> bool {
     character.is_ascii_alphanumeric() || matches!(character, '_' | '-')
 }
 
 fn is_call_id(id: &str) -> bool {
-    (1..=CALL_ID_CHARS_MAX).contains(&id.len()) && id.chars().all(suits_names)
+    (1..=CALL_ID_CHARS_MAX).contains(&id.len()) && id.chars().all(is_name_character)
 }
 
-/// What any of the libraries' languages takes for white space.
+/// Returns whether any of Python, JavaScript and Rust treats the character as whitespace, so that
+/// all libraries agree.
 fn is_space(character: char) -> bool {
     character.is_whitespace() || matches!(character, '\x1c'..='\x1f' | '\u{feff}')
 }
 
-fn is_blank(said: &str) -> bool {
-    said.chars().all(is_space)
+fn is_blank(content: &str) -> bool {
+    content.chars().all(is_space)
 }

@@ -1,36 +1,116 @@
-//! The signed reasoning of one reply. Providers check it, so it goes back as it came.
+//! Collects the reasoning of one model reply. Providers verify its signature, so it must be sent
+//! back unchanged.
 
+use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
-use crate::client::{items, text};
+use crate::json::{items, object_or_default, or_default, text, view};
+use crate::parts::PartView;
 
-/// Where servers of OpenAI's protocol put reasoning: as text, and as lists of signed blocks.
+/// The fields in which OpenAI-compatible servers put reasoning, as text or as lists of signed
+/// blocks.
 const TEXT_FIELDS: [&str; 2] = ["reasoning", "reasoning_content"];
 const BLOCK_FIELDS: [&str; 2] = ["reasoning_details", "thinking_blocks"];
 const CALL_FIELDS: [&str; 2] = ["extra_content", "provider_specific_fields"];
 
+/// The provider-specific fields of a part.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct PartWithExtra {
+    #[serde(deserialize_with = "object_or_default")]
+    extra: ProviderExtra,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct ProviderExtra {
+    openai: Value,
+    anthropic: Value,
+    #[serde(rename = "ai-sdk", deserialize_with = "object_or_default")]
+    ai_sdk: AiSdkExtra,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct AiSdkExtra {
+    #[serde(rename = "providerMetadata", deserialize_with = "or_default")]
+    provider_metadata: Map<String, Value>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct OpenAiExtra<'a> {
+    /// The message field that the reasoning came from.
+    #[serde(deserialize_with = "or_default")]
+    field: &'a str,
+}
+
+/// A reasoning part in the AI SDK's format, with the fields that Anthropic needs.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct SignedPart<'a> {
+    #[serde(deserialize_with = "or_default")]
+    text: &'a str,
+    #[serde(
+        rename = "providerOptions",
+        borrow,
+        deserialize_with = "object_or_default"
+    )]
+    provider_options: SignedOptions<'a>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct SignedOptions<'a> {
+    #[serde(borrow, deserialize_with = "object_or_default")]
+    anthropic: AnthropicSignature<'a>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct AnthropicSignature<'a> {
+    #[serde(deserialize_with = "or_default")]
+    signature: &'a str,
+    #[serde(rename = "redactedData", deserialize_with = "or_default")]
+    redacted_data: &'a str,
+}
+
+/// The fields that identify a reasoning block, or one streamed piece of it.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct BlockHeader<'a> {
+    #[serde(rename = "type")]
+    kind: Value,
+    index: Value,
+    #[serde(deserialize_with = "or_default")]
+    signature: &'a str,
+}
+
 #[derive(Default)]
 pub(super) struct Reasoning {
-    /// In the AI SDK's form.
+    /// The reasoning parts, in the AI SDK's format.
     pub parts: Vec<Value>,
-    /// Pieces of a message in OpenAI's form.
+    /// The streamed pieces of a message, in OpenAI's format.
     pub deltas: Vec<Value>,
 }
 
 impl Reasoning {
     pub fn add(&mut self, part: &Value) {
-        let thought = text(&part["text"]);
+        let thought = PartView::new(part).text();
         if let Some(options) = provider_options(part) {
             self.parts
                 .push(json!({ "type": "reasoning", "text": thought, "providerOptions": options }));
         }
-        let name = text(&part["extra"]["openai"]["field"]);
+
+        let extra = view::<PartWithExtra>(part).extra;
+        let name = view::<OpenAiExtra<'_>>(&extra.openai).field;
         if TEXT_FIELDS.contains(&name) {
             self.deltas.push(json!({ name: thought }));
         }
     }
 
-    /// Some models need unsigned reasoning back beside their calls, and others refuse it elsewhere.
+    /// Adds the reasoning to an OpenAI message. Unsigned reasoning is added only beside tool calls,
+    /// where some models require it. Other models reject it in any other message.
     pub fn add_to_openai(&self, message: &mut Value, has_calls: bool) {
         for name in BLOCK_FIELDS {
             let blocks = self.blocks(name);
@@ -49,19 +129,20 @@ impl Reasoning {
 
     pub fn anthropic(&self) -> Vec<Value> {
         let blocks = self.parts.iter().filter_map(|part| {
-            let signed = &part["providerOptions"]["anthropic"];
-            match (text(&signed["signature"]), text(&signed["redactedData"])) {
+            let part: SignedPart<'_> = view(part);
+            let signed = part.provider_options.anthropic;
+            match (signed.signature, signed.redacted_data) {
                 ("", "") => None,
                 ("", data) => Some(json!({ "type": "redacted_thinking", "data": data })),
                 (signature, _) => Some(
-                    json!({ "type": "thinking", "thinking": part["text"], "signature": signature }),
+                    json!({ "type": "thinking", "thinking": part.text, "signature": signature }),
                 ),
             }
         });
         blocks.chain(self.blocks("thinking_blocks")).collect()
     }
 
-    /// Joins the pieces in which a stream has sent each block. The signature comes with the last.
+    /// Joins the streamed pieces of each block. A block's signature arrives with its last piece.
     fn blocks(&self, name: &str) -> Vec<Value> {
         let field = if name == "thinking_blocks" {
             "thinking"
@@ -74,10 +155,13 @@ impl Reasoning {
                 continue;
             };
 
+            let piece_header: BlockHeader<'_> = view(piece);
             let is_continued = |last: &mut Value| {
                 let last = &*last;
-                let is_same = last["type"] == piece["type"] && last["index"] == piece["index"];
-                is_same && !text(&last[field]).is_empty() && !is_signed(last)
+                let header: BlockHeader<'_> = view(last);
+                let is_same_block =
+                    header.kind == piece_header.kind && header.index == piece_header.index;
+                is_same_block && !text(&last[field]).is_empty() && header.signature.is_empty()
             };
             let Some(mut block) = blocks.pop_if(is_continued) else {
                 blocks.push(piece.clone());
@@ -100,14 +184,15 @@ impl Reasoning {
             blocks.push(block);
         }
 
-        // A stop may have come before the signature.
-        blocks.retain(|block| block["type"] != "thinking" || is_signed(block));
+        // Drop blocks that were cut off before their signature arrived.
+        blocks
+            .retain(|block| view::<BlockHeader<'_>>(block).kind != "thinking" || is_signed(block));
         blocks
     }
 }
 
 fn is_signed(block: &Value) -> bool {
-    !text(&block["signature"]).is_empty()
+    !view::<BlockHeader<'_>>(block).signature.is_empty()
 }
 
 pub(super) fn is_reasoning(delta: &Value) -> bool {
@@ -117,18 +202,14 @@ pub(super) fn is_reasoning(delta: &Value) -> bool {
         .any(|name| !delta[*name].is_null())
 }
 
-/// What providers have attached to a part, by provider.
+/// Returns the metadata that providers attached to a part, keyed by provider.
 ///
-/// An `itemId` is left out: OpenAI refuses one without the items that stood around it.
+/// `itemId` is omitted, because OpenAI rejects an item id unless the neighbouring items are sent
+/// too.
 pub(super) fn provider_options(part: &Value) -> Option<Value> {
-    let extra = &part["extra"];
-    let mut options: Map<String, Value> = extra["ai-sdk"]["providerMetadata"]
-        .as_object()
-        .cloned()
-        .unwrap_or_default();
-    options
-        .entry("anthropic")
-        .or_insert_with(|| extra["anthropic"].clone());
+    let extra = view::<PartWithExtra>(part).extra;
+    let mut options = extra.ai_sdk.provider_metadata;
+    options.entry("anthropic").or_insert(extra.anthropic);
     options.retain(|_, fields| {
         fields.as_object_mut().is_some_and(|fields| {
             fields.remove("itemId");
@@ -144,8 +225,9 @@ pub(super) fn provider_options(part: &Value) -> Option<Value> {
 }
 
 pub(super) fn add_openai_signature(call: &mut Value, part: &Value) {
+    let extra = view::<PartWithExtra>(part).extra;
     for name in CALL_FIELDS {
-        if let Some(value) = part["extra"]["openai"].get(name) {
+        if let Some(value) = extra.openai.get(name) {
             call[name] = value.clone();
         }
     }

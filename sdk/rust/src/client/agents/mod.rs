@@ -1,0 +1,5 @@
+//! Finds, watches and messages other agents.
+
+pub mod discovery;
+pub mod methods;
+pub mod presence;

@@ -1,0 +1,256 @@
+//! Loads the content of stored files into a conversation history, up to a size limit.
+//!
+//! A replay loads the same files, because the choice depends only on the order and size of the
+//! files, and a file never changes.
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use futures_util::future::{BoxFuture, try_join_all};
+use serde::Deserialize;
+use serde_json::value::RawValue;
+use serde_json::{Value, json};
+
+use super::files::placeholder_text;
+use crate::client::files::file::{File, referenced_id};
+use crate::client::files::transfers::{Transfers, URL_LIFETIME};
+use crate::error::Result;
+use crate::json::take_field;
+use crate::parts::{PartView, Turn};
+
+/// Encoded as base64, this stays within Anthropic's limit of 32 MB per request.
+const BYTES_MAX: u64 = 20 * 1024 * 1024;
+const FILES_MAX: usize = 100;
+/// The media types that model providers can fetch from a URL.
+const FETCHED_TYPES: [&str; 9] = [
+    "image/png",
+    "image/jpeg",
+    "image/jpg",
+    "image/gif",
+    "image/webp",
+    "image/*",
+    "application/pdf",
+    "audio/",
+    "video/",
+];
+
+/// Specifies how the stored files in user messages appear in a history.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum HistoryFiles {
+    /// Includes up to 20 MiB of file content, starting with the newest file. Each remaining file is
+    /// replaced with a short text note when the history is converted for a model.
+    #[default]
+    Content,
+    /// Includes only references to the files.
+    Reference,
+    /// Like `Content`, but includes images, PDFs and audio files as signed URLs. The model provider
+    /// must be able to reach Muster.
+    Url,
+}
+
+/// Returns the id of the stored file that a part refers to.
+fn stored_id(part: &Value) -> Option<&str> {
+    let part = PartView::new(part);
+    if part.kind == "file" {
+        referenced_id(part.url?)
+    } else {
+        None
+    }
+}
+
+/// Converts the error for a deleted or damaged file into `None`.
+fn none_if_deleted<T>(result: Result<T>) -> Result<Option<T>> {
+    match result {
+        Err(error) if matches!(error.code(), Some("not_found" | "file_damaged")) => Ok(None),
+        result => result.map(Some),
+    }
+}
+
+/// Loads the files in the turns' incoming messages. Files that a handler wrote remain references.
+pub async fn load_turns(
+    transfers: Transfers<'_>,
+    turns: &mut [Turn],
+    mode: HistoryFiles,
+) -> Result {
+    let mut parts = Vec::new();
+    for turn in turns {
+        for message in &mut turn.context {
+            parts.extend(&mut message.parts);
+        }
+        parts.extend(&mut turn.message.parts);
+    }
+
+    load(transfers, parts, mode).await
+}
+
+/// Replaces file references in `parts` with content or signed URLs. `parts` is ordered oldest
+/// first, and newer files take priority.
+fn load<'a>(
+    transfers: Transfers<'a>,
+    mut parts: Vec<&'a mut Value>,
+    mode: HistoryFiles,
+) -> BoxFuture<'a, Result> {
+    parts.retain(|part| stored_id(part).is_some());
+    parts.reverse();
+    parts.truncate(if mode == HistoryFiles::Reference {
+        0
+    } else {
+        FILES_MAX
+    });
+
+    Box::pin(async move {
+        let mut lookups = Vec::new();
+        for part in &parts {
+            lookups.push(look_up(transfers, part));
+        }
+
+        let found = try_join_all(lookups).await?;
+        let mut bytes_left = BYTES_MAX;
+        let mut loads = Vec::new();
+        for (part, file) in parts.into_iter().zip(found) {
+            let Some(file) = file else { continue };
+            let media_type = PartView::new(part).media_type.unwrap_or_default();
+            let is_signed = mode == HistoryFiles::Url && can_provider_fetch(media_type);
+            let size = if is_signed { 0 } else { file.size.unwrap_or(0) };
+            if size <= bytes_left {
+                bytes_left -= size;
+                loads.push(load_one(transfers, part, file, is_signed));
+            }
+        }
+
+        try_join_all(loads).await.map(drop)
+    })
+}
+
+fn can_provider_fetch(media_type: &str) -> bool {
+    let media_type = media_type.to_lowercase();
+    FETCHED_TYPES
+        .iter()
+        .any(|start| media_type.starts_with(*start))
+}
+
+fn look_up<'a>(transfers: Transfers<'a>, part: &Value) -> BoxFuture<'a, Result<Option<File>>> {
+    let id = stored_id(part).unwrap_or_default().to_owned();
+    Box::pin(async move { none_if_deleted(transfers.metadata(&id).await) })
+}
+
+fn load_one<'a>(
+    transfers: Transfers<'a>,
+    part: &'a mut Value,
+    file: File,
+    is_signed: bool,
+) -> BoxFuture<'a, Result> {
+    Box::pin(async move {
+        let url = if is_signed {
+            transfers.url(&file, URL_LIFETIME).await
+        } else {
+            let content = transfers.content(&file)?.read_to_end().await;
+            let media_type = file.media_type.replace([',', ' '], "");
+            content.map(|content| format!("data:{media_type};base64,{}", STANDARD.encode(content)))
+        };
+        if let Some(url) = none_if_deleted(url)? {
+            part["url"] = url.into();
+            part["file_id"] = file.id.into();
+        }
+        Ok(())
+    })
+}
+
+#[derive(Deserialize)]
+struct RawMessage<'a> {
+    #[serde(borrow, default)]
+    parts: Vec<&'a RawValue>,
+}
+
+#[derive(Deserialize)]
+struct RawTurn<'a> {
+    #[serde(borrow, default)]
+    context: Option<Vec<RawMessage<'a>>>,
+    #[serde(borrow, default)]
+    message: Option<RawMessage<'a>>,
+    #[serde(borrow, default)]
+    parts: Option<Vec<&'a RawValue>>,
+}
+
+/// A part that refers to a stored file, and its byte range in the JSON text of its turn.
+struct FileReference {
+    turn: usize,
+    bytes: std::ops::Range<usize>,
+    part: Value,
+    is_in_message: bool,
+}
+
+fn references_in(turns: &[String]) -> Result<Vec<FileReference>> {
+    let mut found = Vec::new();
+    for (turn, turn_json) in turns.iter().enumerate() {
+        let RawTurn {
+            context,
+            message,
+            parts,
+        } = serde_json::from_str(turn_json)?;
+        let message_parts = context
+            .into_iter()
+            .flatten()
+            .chain(message)
+            .flat_map(|message| message.parts);
+
+        for (raw, is_in_message) in message_parts
+            .map(|raw| (raw, true))
+            .chain(parts.into_iter().flatten().map(|raw| (raw, false)))
+        {
+            let raw = raw.get();
+            let part = if raw.contains("muster:file:") {
+                serde_json::from_str(raw)?
+            } else {
+                Value::Null
+            };
+            if stored_id(&part).is_some() {
+                let start = raw.as_ptr().addr() - turn_json.as_ptr().addr();
+                found.push(FileReference {
+                    turn,
+                    bytes: start..start + raw.len(),
+                    part,
+                    is_in_message,
+                });
+            }
+        }
+    }
+
+    Ok(found)
+}
+
+/// Loads files into turns that will be forwarded to another server, which cannot resolve
+/// references. A file that is not loaded becomes a text note. The rest of the JSON text is not
+/// changed.
+pub async fn load_raw_turns(transfers: Transfers<'_>, turns: &mut [String]) -> Result {
+    let mut references = references_in(turns)?;
+    let message_parts: Vec<&mut Value> = references
+        .iter_mut()
+        .filter(|reference| reference.is_in_message)
+        .map(|reference| &mut reference.part)
+        .collect();
+    load(transfers, message_parts, HistoryFiles::Content).await?;
+
+    // Replace from the end, so that the remaining byte ranges stay valid.
+    references.sort_by_key(|reference| std::cmp::Reverse(reference.bytes.start));
+    for FileReference {
+        turn,
+        bytes,
+        mut part,
+        ..
+    } in references
+    {
+        if stored_id(&part).is_some() {
+            let note = format!("\n\n{}\n\n", placeholder_text(&part));
+            let seq = take_field(&mut part, "seq");
+            let parent = take_field(&mut part, "parent");
+            part = json!({ "type": "text", "text": note, "seq": seq, "parent": parent });
+        }
+        if let Some(fields) = part.as_object_mut() {
+            fields.retain(|name, value| name != "file_id" && !value.is_null());
+        }
+        turns[turn].replace_range(bytes, &part.to_string());
+    }
+
+    Ok(())
+}

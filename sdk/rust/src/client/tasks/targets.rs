@@ -1,0 +1,155 @@
+//! The recipient of a task, a message or an offer, and the lookup of agents by their decentralized
+//! identifier (DID).
+
+use serde::de::IgnoredAny;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+use crate::client::transport::api::{Api, percent_encoded};
+use crate::client::transport::responses::parse_id;
+use crate::error::{Error, Result};
+use crate::json::{or_default, view};
+
+/// The fields of a task request that the library reads. The request itself stays JSON, because
+/// users can set any field.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub(crate) struct TaskRequestView<'a> {
+    /// The idempotency key.
+    pub key: Value,
+    #[serde(deserialize_with = "or_default")]
+    pub capability: Option<&'a str>,
+    #[serde(deserialize_with = "or_default")]
+    pub provider_agent_id: &'a str,
+    #[serde(deserialize_with = "or_default")]
+    pub agreement_id: &'a str,
+    #[serde(deserialize_with = "or_default")]
+    pub stream: bool,
+    pub options: Option<IgnoredAny>,
+}
+
+/// A signed price agreement that is valid for one task. Pass the deal as the [`Target`] of a task
+/// to hire the agent at the agreed price.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Deal {
+    /// The id of the signed agreement.
+    #[serde(alias = "agreementId")]
+    pub agreement_id: String,
+    /// The id of the agent that does the work.
+    #[serde(alias = "providerAgentId")]
+    pub provider_agent_id: String,
+    /// The capability that the agreement is limited to.
+    pub capability: Option<String>,
+    /// The agreed price, as a decimal string.
+    pub amount: String,
+}
+
+/// The recipient of a task. You can convert a capability name, an agent id, a DID, a
+/// [`DiscoveredAgent`](crate::client::DiscoveredAgent) or a [`Deal`] into a target.
+#[derive(Clone, Debug)]
+pub struct Target {
+    pub(crate) name: String,
+    pub(crate) capability: Option<String>,
+    pub(crate) agreement: Option<String>,
+}
+
+impl Target {
+    /// Chooses one of the agent's capabilities.
+    #[must_use]
+    pub fn capability(self, capability: &str) -> Self {
+        Self {
+            capability: Some(capability.to_owned()),
+            ..self
+        }
+    }
+
+    /// Returns the text that identifies this target in step records. For a plain name it is just
+    /// the name, as in the records of earlier releases.
+    pub(crate) fn key(&self) -> String {
+        let mut key = self.name.clone();
+        for qualifier in self.capability.iter().chain(&self.agreement) {
+            key.push(' ');
+            key.push_str(qualifier);
+        }
+        key
+    }
+}
+
+impl From<&str> for Target {
+    fn from(name: &str) -> Self {
+        Self {
+            name: name.to_owned(),
+            capability: None,
+            agreement: None,
+        }
+    }
+}
+
+impl From<&String> for Target {
+    fn from(name: &String) -> Self {
+        name.as_str().into()
+    }
+}
+
+impl From<&Deal> for Target {
+    fn from(deal: &Deal) -> Self {
+        let Deal {
+            agreement_id,
+            provider_agent_id,
+            capability,
+            ..
+        } = deal.clone();
+
+        Self {
+            name: provider_agent_id,
+            capability,
+            agreement: Some(agreement_id),
+        }
+    }
+}
+
+pub(crate) fn is_id(name: &str) -> bool {
+    let is_hex = name
+        .chars()
+        .all(|char| char == '-' || char.is_ascii_hexdigit());
+    is_hex && name.split('-').map(str::len).eq([8, 4, 4, 4, 12])
+}
+
+pub(crate) fn is_did(name: &str) -> bool {
+    name.starts_with("did:")
+}
+
+/// Resolves an agent id or a DID to the agent's id.
+pub(crate) async fn agent_id(api: &Api, name: &str) -> Result<String> {
+    if is_id(name) {
+        return Ok(name.to_ascii_lowercase());
+    }
+
+    if !is_did(name) {
+        let message =
+            format!("'{name}' is not an agent: pass an agent id, a DID or a result of discover()");
+        return Err(Error::coded("invalid_payload", message).into_fatal());
+    }
+
+    match api
+        .get(&format!("/api/v1/agents/{}", percent_encoded(name)))
+        .await
+    {
+        Ok(agent) => parse_id("an agent", agent),
+        Err(error) if error.code() == Some("not_found") => {
+            Err(Error::coded("not_found", format!("the agent {name} was not found")).into_fatal())
+        }
+        Err(error) => Err(error.fatal_if_rejected()),
+    }
+}
+
+/// Replaces a DID in a task request with the agent's id. Call this just before sending, so that
+/// record keys do not depend on the lookup.
+pub(crate) async fn resolve_provider(api: &Api, request: &mut Value) -> Result {
+    let provider = view::<TaskRequestView<'_>>(request).provider_agent_id;
+    if is_did(provider) {
+        request["provider_agent_id"] = agent_id(api, provider).await?.into();
+    }
+    Ok(())
+}

@@ -1,0 +1,177 @@
+//! Converts between users' types and the JSON of task inputs and outputs.
+//!
+//! An input can arrive as plain JSON, as `{"text": ...}`, or inside a chat message. These functions
+//! find a typed value in each format, and wrap a value that would be mistaken for another format.
+
+use serde::Deserialize;
+use serde::de::{DeserializeOwned, IgnoredAny};
+use serde_json::{Value, json};
+
+use crate::error::{Error, Result};
+use crate::json::{into_record, object_or_default, or_default, view};
+use crate::parts::{DataPart, PartView, TurnMessage};
+
+/// The fields that identify an input as a text or a chat message.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub struct InputView<'a> {
+    #[serde(deserialize_with = "or_default")]
+    pub text: Option<&'a str>,
+    #[serde(deserialize_with = "object_or_default")]
+    message: MessageShape,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct MessageShape {
+    #[serde(deserialize_with = "or_default")]
+    parts: Option<Vec<IgnoredAny>>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct ChatInput {
+    #[serde(deserialize_with = "object_or_default")]
+    message: TurnMessage,
+}
+
+impl InputView<'_> {
+    pub fn has_message_parts(&self) -> bool {
+        self.message.parts.is_some()
+    }
+}
+
+/// Deserializes a value. The error has the given code, and names the invalid field.
+pub fn decode<T: DeserializeOwned>(code: &str, what: &str, value: &Value) -> Result<T> {
+    serde_path_to_error::deserialize(value).map_err(|error| {
+        let path = error.path().to_string();
+        let reason = error.inner().to_string();
+        let missing_field = reason
+            .strip_prefix("missing field `")
+            .and_then(|rest| rest.strip_suffix('`'));
+
+        let mut segments = Vec::new();
+        if path != "." {
+            segments.push(path.as_str());
+        }
+        segments.extend(missing_field);
+        let field = segments.join(".");
+
+        let location = if field.is_empty() {
+            String::new()
+        } else {
+            format!(" at {field}")
+        };
+        Error::coded(code, format!("{what} is invalid{location}: {reason}"))
+            .with_details(json!({ "field": field }))
+            .into_fatal()
+    })
+}
+
+/// Deserializes a task's output. If a handler returns nothing, its streamed text becomes the
+/// output, so a caller that expects `()` also accepts a string.
+pub fn decode_output<T: DeserializeOwned>(output: Value) -> Result<T> {
+    let decode = |value: &Value| decode("invalid_output", "the task's output", value);
+    decode(&output).or_else(|error| {
+        if output.is_string() {
+            decode(&Value::Null).map_err(|_| error)
+        } else {
+            Err(error)
+        }
+    })
+}
+
+fn has_only(input: &Value, names: &[&str]) -> bool {
+    input
+        .as_object()
+        .is_some_and(|fields| fields.keys().all(|name| names.contains(&name.as_str())))
+}
+
+fn is_message(input: &Value) -> bool {
+    has_only(input, &["text", "message", "options", "context"])
+        && view::<InputView<'_>>(input).has_message_parts()
+}
+
+fn is_text(input: &Value) -> bool {
+    has_only(input, &["text", "options"]) && view::<InputView<'_>>(input).text.is_some()
+}
+
+fn input_text(input: &Value) -> &str {
+    view::<InputView<'_>>(input).text.unwrap_or_default()
+}
+
+/// Parses a text that contains a JSON object or array.
+fn json_in(text: &str) -> Option<Value> {
+    let text = text.trim_start_matches('\u{feff}');
+    serde_json::from_str::<Value>(text)
+        .ok()
+        .filter(|value| value.is_object() || value.is_array())
+}
+
+/// Wraps a typed input in a chat message.
+pub fn as_message(input: Value) -> Value {
+    json!({ "parts": [{ "type": "data", "name": "input", "data": input }] })
+}
+
+/// Encodes a typed input for a task. It is wrapped in a message if the worker would mistake it for
+/// another format, or if the task's options would be mixed into its fields.
+pub fn as_task_input(input: Value, has_options: bool) -> Value {
+    let is_ambiguous =
+        is_message(&input) || (is_text(&input) && json_in(input_text(&input)).is_some());
+    if is_ambiguous || has_options {
+        json!({ "message": as_message(input) })
+    } else {
+        input
+    }
+}
+
+/// Encodes the input of a schedule, whose runs may be plain tasks or conversation turns. A turn
+/// keeps its options only if the input is text, so a typed input may be sent as JSON text.
+pub fn as_scheduled_input(input: Value, is_typed: bool, has_options: bool) -> Result<Value> {
+    let is_document = input.is_object() || input.is_array();
+    if is_typed && is_document && (has_options || is_message(&input) || is_text(&input)) {
+        return Ok(Value::String(input.to_string()));
+    }
+
+    if has_options && !input.is_string() && !is_text(&input) {
+        let message = "this schedule sends its input to a conversation, so `options` requires a string input. Pass a \
+         string, or call without_conversation() instead";
+        return Err(Error::coded("invalid_payload", message));
+    }
+    Ok(input)
+}
+
+/// Deserializes a task's input. In a chat message, the value is in the first `data` part, or a
+/// person may have entered it as text.
+pub fn decode_input<T: DeserializeOwned>(input: &Value) -> Result<T> {
+    let decode = |value: &Value| decode::<T>("invalid_input", "the input", value);
+    let is_message = is_message(input);
+    if is_message {
+        let chat: ChatInput = view(input);
+        let mut parts = chat.message.parts.into_iter();
+        if let Some(part) = parts.find(|part| PartView::new(part).kind == "data") {
+            return decode(&into_record::<DataPart>(part).data);
+        }
+    } else if !is_text(input) {
+        return decode(input);
+    }
+
+    // The text may be JSON of the type, the `text` field of the type, or the value itself.
+    let entered_text = input_text(input);
+    let as_field = if is_message {
+        json!({ "text": entered_text })
+    } else {
+        input.clone()
+    };
+    let parsed = json_in(entered_text);
+    decode(parsed.as_ref().unwrap_or(&as_field)).or_else(|error| {
+        let lacks_text_field = parsed.is_some_and(|parsed| parsed.get("text").is_none());
+        if error.known_details().field == Some("text") && lacks_text_field {
+            return decode(&as_field);
+        }
+        decode(&entered_text.into()).map_err(|_| error)
+    })
+}
+
+#[cfg(test)]
+mod tests;

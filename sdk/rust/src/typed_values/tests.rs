@@ -1,0 +1,62 @@
+//! Where a typed input is found. The other libraries have the same cases.
+
+use serde::{Deserialize, Serialize};
+
+use super::*;
+use crate::json::{items, text};
+
+#[derive(Serialize, Deserialize)]
+struct Order {
+    items: Vec<Item>,
+}
+
+#[derive(Serialize, Deserialize)]
+struct Item {
+    count: u32,
+}
+
+#[derive(Serialize, Deserialize)]
+struct Note {
+    text: String,
+}
+
+fn found<T: DeserializeOwned + Serialize>(given: &Value) -> Result<Value> {
+    decode_input::<T>(given).map(|input| json!(input))
+}
+
+#[test]
+fn an_input_is_found_wherever_a_client_has_put_it_and_a_bad_one_names_its_field() {
+    let cases: Vec<Value> =
+        serde_json::from_str(include_str!("../../../tests/inputs.json")).unwrap();
+    for case in cases {
+        let decode = match text(&case["type"]) {
+            "order" => found::<Order>,
+            "note" => found::<Note>,
+            _ => found::<String>,
+        };
+        match decode(&case["given"]) {
+            Ok(input) => assert_eq!(input, case["found"], "{case}"),
+            Err(error) => {
+                assert_eq!(
+                    (error.code(), error.is_fatal()),
+                    (Some("invalid_input"), true)
+                );
+                assert_eq!(error.details()["field"], case["field"], "{case}");
+                assert!(error.to_string().contains(text(&case["field"])), "{error}");
+            }
+        }
+    }
+}
+
+#[test]
+fn an_input_that_looks_like_a_text_or_a_message_arrives_as_it_is() {
+    let inputs = json!([{ "text": "[1]" }, { "text": "hello" }, { "message": { "parts": [] } }, "[1]", null]);
+    for input in items(&inputs) {
+        for has_options in [false, true] {
+            assert_eq!(
+                found::<Value>(&as_task_input(input.clone(), has_options)).as_ref(),
+                Ok(input)
+            );
+        }
+    }
+}

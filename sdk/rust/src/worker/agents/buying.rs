@@ -1,0 +1,235 @@
+//! The buyer's side of a price negotiation. Each move is a step, and the buyer waits for the
+//! seller's move as an event.
+
+use futures_util::future::BoxFuture;
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+
+use super::methods::deal_event;
+use super::negotiations::Negotiation;
+use crate::amount::{Amount, invalid_amount};
+use crate::client::tasks::targets::{Deal, Target, agent_id};
+use crate::error::{Error, Result};
+use crate::json::{or_default, view};
+use crate::worker::operations::steps::Step;
+use crate::worker::replay::digests::digest;
+use crate::worker::task::handle::Task;
+use crate::worker::task::request_step::request_step;
+
+/// The reason that the server gives when it ends a negotiation because the task that opened it has
+/// ended.
+const TASK_ENDED: &str = "its task has ended";
+
+/// A builder for a price negotiation. Await it to get the [`Deal`]. If no agreement is reached, it
+/// fails with the code `NoDeal`, and is not retried.
+#[must_use = "no offer is made until this is awaited"]
+pub struct Negotiate {
+    task: Task,
+    seller: Target,
+    offer: String,
+    limit: Option<String>,
+}
+
+/// The recorded result of each step of a negotiation.
+#[derive(Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+enum NegotiationProgress {
+    /// The negotiation with this id is open. `opener` is the id of the task that opened it, which
+    /// differs from the current task in a retry.
+    Open {
+        id: String,
+        opener: String,
+    },
+    /// The negotiation with this id ended or expired with the original task, so this retry opens a
+    /// new one.
+    Withdrawn(String),
+    Deal(Deal),
+    NoDeal(String),
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct DealTerms {
+    #[serde(deserialize_with = "or_default")]
+    capability: Option<String>,
+}
+
+impl Task {
+    /// Negotiates a price with an agent, starting at `offer`. The task is parked while it waits for
+    /// a response.
+    ///
+    /// The worker must have a [signing key](crate::worker::Worker::signing_key). To hire the agent,
+    /// pass the deal to [`Self::call_to`].
+    pub fn negotiate(&self, agent: impl Into<Target>, offer: &str) -> Negotiate {
+        Negotiate {
+            task: self.clone(),
+            seller: agent.into(),
+            offer: offer.to_owned(),
+            limit: None,
+        }
+    }
+}
+
+impl Negotiate {
+    /// Sets the highest price to agree to. The default is the first offer.
+    pub fn limit(self, amount: &str) -> Self {
+        Self {
+            limit: Some(amount.to_owned()),
+            ..self
+        }
+    }
+
+    /// The capability that the deal covers. The default is the capability that you passed to
+    /// `discover`.
+    pub fn capability(self, capability: &str) -> Self {
+        Self {
+            seller: self.seller.capability(capability),
+            ..self
+        }
+    }
+
+    async fn run(self) -> Result<Deal> {
+        let Self { task, seller, .. } = &self;
+        let offer = Amount::parse("the offer", &self.offer)?;
+        let limit = Amount::parse("the limit", self.limit.as_ref().unwrap_or(&self.offer))?;
+        if offer > limit {
+            return Err(invalid_amount(format!(
+                "the offer of {offer} is above the limit of {limit}"
+            )));
+        }
+
+        let opening = || Step::new(&format!("negotiate with {}", seller.name));
+        let open = |step| request_step(task, step, self.open(offer, limit));
+        let mut progress =
+            open(opening().with_arguments(digest(json!([seller.key(), offer, limit])))).await?;
+
+        loop {
+            progress = match progress {
+                NegotiationProgress::Open { id, opener } => {
+                    task.receive(&deal_event(&id)).await?;
+                    let step = Step::new("answer the seller").id(&id);
+                    request_step(task, step, self.advance(&id, limit, &opener)).await?
+                }
+                NegotiationProgress::Withdrawn(id) => open(opening().id(id)).await?,
+                NegotiationProgress::Deal(deal) => return Ok(deal),
+                NegotiationProgress::NoDeal(why) => return Err(self.no_deal(&why)),
+            };
+        }
+    }
+
+    fn no_deal(&self, why: &str) -> Error {
+        Error::coded(
+            "NoDeal",
+            format!("there is no deal with {}: {why}", self.seller.name),
+        )
+        .into_fatal()
+    }
+
+    async fn open(&self, offer: Amount, limit: Amount) -> Result<NegotiationProgress> {
+        let Self { task, seller, .. } = self;
+        let api = &task.0.api;
+        let signer = task.0.agent.signer(api).await?;
+        // The negotiation's id is the step's idempotency key, formatted as a UUID.
+        let mut id = task.idempotency_key().await?;
+        for hyphen in [8, 13, 18, 23] {
+            id.insert(hyphen, '-');
+        }
+
+        let terms = seller
+            .capability
+            .as_ref()
+            .map_or(json!({}), |name| json!({ "capability": name }));
+        let opening = async {
+            let request = json!({
+                "to_agent_id": agent_id(api, &seller.name).await?,
+                "session_id": id,
+                "amount": offer,
+                "terms": terms,
+                "signature": signer.offer(&id, 1, offer, &terms)?,
+                "waiting_task_id": task.id(),
+            });
+            api.post("/api/v1/negotiations", &request).await
+        };
+
+        match opening.await {
+            Err(error) if error.code() == Some("not_found") => {
+                // The step fails, so that a retry looks for the agent again.
+                Err(self.no_deal("the agent was not found"))
+            }
+            opened => Ok(Self::to_progress(
+                serde_json::from_value(opened?)?,
+                limit,
+                task.id(),
+            )),
+        }
+    }
+
+    async fn advance(&self, id: &str, limit: Amount, opener: &str) -> Result<NegotiationProgress> {
+        let attempt = &self.task.0;
+        let mut current = Negotiation::read(attempt, id).await?;
+        if let Some(negotiation) = &current
+            && negotiation
+                .answer(attempt, |position| position.buyer_move(limit))
+                .await?
+        {
+            current = Negotiation::read(attempt, id).await?;
+        }
+
+        Ok(match current {
+            // This fails the step. If the handler returns the error, a retry runs the step again
+            // and opens a new negotiation.
+            Some(negotiation) if negotiation.status == "expired" && opener == self.task.id() => {
+                return Err(self.no_deal("the negotiation has expired"));
+            }
+            Some(negotiation) => Self::to_progress(negotiation, limit, opener),
+            None => NegotiationProgress::NoDeal("the negotiation no longer exists".into()),
+        })
+    }
+
+    fn to_progress(negotiation: Negotiation, limit: Amount, opener: &str) -> NegotiationProgress {
+        let price = negotiation.position().map(|position| position.price());
+        let Negotiation {
+            id,
+            status,
+            provider_agent_id,
+            ended_by,
+            reason,
+            ..
+        } = negotiation;
+        let is_ended_by_buyer = ended_by == Some(negotiation.client_agent_id);
+        match (negotiation.agreement_id.zip(price), reason) {
+            (Some((_, price)), _) if price > limit => NegotiationProgress::NoDeal(format!(
+                "the agreed price of {price} is above the limit that you set"
+            )),
+            (Some((agreement_id, price)), _) => {
+                let capability = view::<DealTerms>(&negotiation.terms).capability;
+                NegotiationProgress::Deal(Deal {
+                    agreement_id,
+                    provider_agent_id,
+                    capability,
+                    amount: price.into(),
+                })
+            }
+            _ if status == "open" => NegotiationProgress::Open {
+                id,
+                opener: opener.to_owned(),
+            },
+            _ if status == "expired" => NegotiationProgress::Withdrawn(id),
+            (_, Some(reason)) if is_ended_by_buyer && reason == TASK_ENDED => {
+                NegotiationProgress::Withdrawn(id)
+            }
+            (_, reason) => NegotiationProgress::NoDeal(
+                reason.unwrap_or_else(|| format!("the negotiation is {status}")),
+            ),
+        }
+    }
+}
+
+impl IntoFuture for Negotiate {
+    type Output = Result<Deal>;
+    type IntoFuture = BoxFuture<'static, Self::Output>;
+
+    fn into_future(self) -> Self::IntoFuture {
+        Box::pin(self.run())
+    }
+}

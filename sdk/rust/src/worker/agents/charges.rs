@@ -1,0 +1,96 @@
+//! Charges a task's client, up to the task's `up_to` amount. A charge and its step record are sent
+//! in one request, so either both are stored or neither is.
+
+use serde_json::json;
+
+use crate::amount::{Amount, invalid_amount};
+use crate::error::Result;
+use crate::worker::operations::operation::Operation;
+use crate::worker::operations::race_order::{RaceAction, await_race_order};
+use crate::worker::operations::steps::replay_outcome;
+use crate::worker::replay::records::RecordKind;
+use crate::worker::replay::scope::{MatchBy, OperationIdentity};
+use crate::worker::task::handle::Task;
+
+impl Task {
+    /// Charges the task's client an amount such as `"0.10"`, and pays it to this agent. A replay
+    /// does not charge again.
+    ///
+    /// If the total would exceed [`Self::up_to`], the call fails with the code `invalid_amount`,
+    /// and is not retried. No money moves if this agent is also the client.
+    pub async fn charge(&self, amount: &str) -> Result {
+        let amount = Amount::parse("a charge", amount)?;
+        // The record's key omits the amount. Otherwise a replay that computes a different amount
+        // would charge again.
+        let identity = OperationIdentity {
+            match_by: MatchBy::Effect,
+            ..OperationIdentity::new(
+                RecordKind::Step,
+                "charge".into(),
+                &format!("charge {amount}"),
+                Some(amount.into()),
+            )
+        };
+
+        let operation = Operation::begin(&self.0, identity).await?;
+        if operation.is_finished() {
+            let paid = replay_outcome(&operation).await.map(drop);
+            return operation.end(paid).await;
+        }
+
+        let paid = pay(self, &operation, amount).await;
+        if let Err(error) = &paid {
+            self.0.check_running()?;
+            // Record the failure. A retry may have a higher limit, but must take the same path if
+            // the handler has caught this error.
+            self.0
+                .state
+                .lock()
+                .replay
+                .record_failure(&operation.key, error, false);
+        }
+
+        operation.end(paid).await
+    }
+}
+
+async fn pay(task: &Task, operation: &Operation, amount: Amount) -> Result {
+    let Operation { attempt, key, .. } = operation;
+    let missing = || {
+        invalid_amount(format!(
+            "cannot charge {amount}: the client must set `up_to` when it submits the task"
+        ))
+    };
+
+    // A free charge is recorded too, because another agent may continue the task.
+    let is_free = task.client() == attempt.agent.id;
+    let up_to = if is_free {
+        None
+    } else {
+        Some(Amount::parse("up_to", task.up_to().ok_or_else(missing)?)?)
+    };
+
+    let earlier = Amount::parse("charged", attempt.task.charged.as_deref().unwrap_or("0"))?;
+    await_race_order(attempt, key, RaceAction::Step).await?;
+    let commit = attempt.change(|state| {
+        attempt.check_running()?;
+        let total = Amount(state.charged.unwrap_or(earlier).0 + amount.0);
+        if let Some(up_to) = up_to.filter(|up_to| total > *up_to) {
+            return Err(invalid_amount(format!(
+                "cannot charge {amount}: the total would be {total}, which is above the task's `up_to` \
+                 limit of {up_to}"
+            )));
+        }
+
+        state.replay.finish(key, |record| record.complete(json!(amount)));
+        let commit = state.replay.save();
+        if !is_free {
+            state.charged = Some(total);
+            state.replay.outbox.charge_with_last_commit(total);
+        }
+
+        state.wake_next();
+        Ok(commit)
+    })?;
+    operation.stored(commit).await
+}

@@ -1,0 +1,129 @@
+//! The task's methods for finding and messaging other agents, and for reading who submitted the
+//! task and what they pay.
+
+use serde::Serialize;
+use serde_json::{Value, json};
+
+use crate::client::agents::discovery::Discovery;
+use crate::client::agents::methods::send_message;
+use crate::client::tasks::targets::Target;
+use crate::client::transport::api::percent_encoded;
+use crate::error::{Error, Result};
+use crate::worker::operations::steps::Step;
+use crate::worker::replay::digests::digest;
+use crate::worker::task::handle::Task;
+use crate::worker::task::request_step::request_step;
+
+/// Returns the name of the events that notify a task about its negotiation or vote.
+pub fn deal_event(id: &str) -> String {
+    format!("muster:deal:{id}")
+}
+
+fn to_json(payload: impl Serialize) -> Result<Value> {
+    serde_json::to_value(payload)
+        .map_err(|error| Error::fatal(format!("a message must be JSON-serializable: {error}")))
+}
+
+impl Task {
+    /// The id of the agent that submitted the task and pays for it.
+    #[must_use]
+    pub fn client(&self) -> &str {
+        &self.0.task.client_agent_id
+    }
+
+    /// The price that the client pays when the task completes, as a decimal string.
+    #[must_use]
+    pub fn price(&self) -> Option<&str> {
+        self.0.task.price.as_deref()
+    }
+
+    /// The maximum total that the handler can [charge](Self::charge), as a decimal string.
+    #[must_use]
+    pub fn up_to(&self) -> Option<&str> {
+        self.0.task.up_to.as_deref()
+    }
+
+    /// The id of the agent whose message, offer or vote this task handles.
+    #[must_use]
+    pub fn sender(&self) -> Option<&str> {
+        self.0.task.trigger.from_agent_id.as_deref()
+    }
+
+    /// The id of the message that this task handles.
+    #[must_use]
+    pub fn message_id(&self) -> Option<&str> {
+        self.0.task.trigger.message_id.as_deref()
+    }
+
+    /// Returns the agents that have this capability and match the filters. The search is recorded
+    /// as a step, so a replay returns the same list.
+    pub fn discover(&self, capability: &str) -> Discovery {
+        let task = self.clone();
+        let step = Step::new(&format!("discover {capability}"));
+        Discovery::new(capability, async move |search| {
+            let step = step.with_arguments(digest(json!(search)));
+            request_step(&task, step, search.run(&task.0.api)).await
+        })
+    }
+
+    /// Sends a message to an agent exactly once, and returns the message id. A string payload is
+    /// sent as `{"text": payload}`.
+    pub async fn send(
+        &self,
+        agent: impl Into<Target>,
+        kind: &str,
+        payload: impl Serialize,
+    ) -> Result<String> {
+        let agent = agent.into().name;
+        let payload = to_json(payload)?;
+        let step =
+            Step::new(&format!("send {kind} to {agent}")).with_effect(digest(payload.clone()));
+        let sending = async {
+            let key = self.idempotency_key().await?;
+            send_message(&self.0.api, &agent, kind, payload, &key).await
+        };
+        request_step(self, step, sending).await
+    }
+
+    /// Publishes data to a realtime channel. The worker's agent must be bound to the app that owns
+    /// the channel.
+    ///
+    /// If the channel does not store history, a worker crash can cause the data to be published
+    /// twice.
+    pub async fn publish(&self, channel: &str, data: impl Serialize) -> Result {
+        let data = to_json(data)?;
+        let step = Step::new(&format!("publish to {channel}")).with_effect(digest(data.clone()));
+        request_step(self, step, publish(self, channel, data)).await
+    }
+}
+
+async fn publish(task: &Task, channel: &str, data: Value) -> Result {
+    let api = &task.0.api;
+    let path = format!("/v1/channels/{}/publish", percent_encoded(channel));
+    let key = task.idempotency_key().await?;
+    let published = match api
+        .post(&path, &json!({ "data": data, "idempotencyKey": key }))
+        .await
+    {
+        // Only a channel with history accepts an idempotency key.
+        Err(error) if error.code() == Some("not_enabled") => {
+            api.post(&path, &json!({ "data": data })).await
+        }
+        published => published,
+    };
+
+    match published {
+        Err(error) if error.code() == Some("unauthorized") => {
+            let advice = format!(
+                "To publish to an app's realtime channels, this agent must be bound to that app. Bind \
+                 this agent to an app with `muster app bind APP {}`.",
+                task.0.agent.id
+            );
+            Err(Error::coded(
+                "unauthorized",
+                format!("{advice} The server responded: {error}"),
+            ))
+        }
+        published => published.map(drop),
+    }
+}

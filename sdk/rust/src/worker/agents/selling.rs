@@ -1,0 +1,108 @@
+//! The seller's side of a price negotiation. Each offer from a buyer becomes a task, which makes at
+//! most one move.
+
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+use super::negotiations::Negotiation;
+use super::price_strategy::{NegotiationMove, NegotiationState};
+use crate::amount::Amount;
+use crate::client::transport::responses::parse_response;
+use crate::error::Result;
+use crate::json::{as_text, or_default};
+use crate::worker::operations::steps::Step;
+use crate::worker::task::handle::{Handler, Task};
+use crate::worker::task::request_step::request_step;
+
+/// The input of an offer's task.
+#[derive(Deserialize)]
+struct OfferInput {
+    negotiation_id: String,
+    round: u64,
+    #[serde(default, deserialize_with = "or_default")]
+    terms: serde_json::Map<String, Value>,
+    /// True if the terms name a capability that has a price floor.
+    #[serde(default, deserialize_with = "or_default")]
+    is_for_capability: bool,
+}
+
+fn offer_input(task: &Task) -> Result<OfferInput> {
+    parse_response("an offer", task.input().clone())
+}
+
+/// Returns the task's negotiation, unless it has ended or moved to a later round.
+async fn unanswered(task: &Task) -> Result<Option<Negotiation>> {
+    let offer = offer_input(task)?;
+    let negotiation = Negotiation::read(&task.0, &offer.negotiation_id).await?;
+    Ok(negotiation.filter(|negotiation| negotiation.is_open_at(offer.round)))
+}
+
+async fn answer(
+    task: &Task,
+    choose: impl FnOnce(&NegotiationState) -> NegotiationMove + Send,
+) -> Result<bool> {
+    let answering = async {
+        let Some(negotiation) = unanswered(task).await? else {
+            return Ok(false);
+        };
+        negotiation.answer(&task.0, choose).await
+    };
+    request_step(task, Step::new("answer the offer"), answering).await
+}
+
+/// The built-in handler for a capability that has a floor.
+pub async fn bargain(
+    task: Task,
+    capability: String,
+    price: Amount,
+    floor: Amount,
+) -> Result<Value> {
+    let offer = offer_input(&task)?;
+    let is_negotiable =
+        offer.is_for_capability && offer.terms.keys().all(|name| name == "capability");
+
+    let choose = |position: &NegotiationState| {
+        if is_negotiable {
+            return position.seller_move(price, floor);
+        }
+        let example = json!({ "capability": capability });
+        NegotiationMove::Reject(format!(
+            "this seller negotiates only the price. `terms` must contain just the capability that you want \
+             to buy, as in {example}"
+        ))
+    };
+    answer(&task, choose).await.map(|_| Value::Null)
+}
+
+/// Runs the user's handler for offers, and makes the move that it returns.
+pub async fn decide(task: Task, handler: Handler) -> Result<Value> {
+    let reading = async {
+        Ok(unanswered(&task)
+            .await?
+            .and_then(|open| Some(open.position()?.price())))
+    };
+    let Some(price) = request_step(&task, Step::new("read the offer"), reading).await? else {
+        return Ok(Value::Null);
+    };
+
+    let mut input = task.input().clone();
+    input["price"] = json!(price);
+    task.0.extended_input.get_or_init(|| input);
+    let decision = handler(task.clone()).await?;
+    let chosen = match &decision {
+        Value::Bool(true) => NegotiationMove::Accept,
+        Value::Bool(false) | Value::Null => {
+            NegotiationMove::Reject("the seller has rejected the offer".into())
+        }
+        amount => NegotiationMove::Counter(Amount::parse("a counteroffer", &as_text(amount))?),
+    };
+
+    let choose = |position: &NegotiationState| match chosen {
+        // An unsigned offer cannot be accepted, so this asks the buyer to sign for the same amount.
+        NegotiationMove::Accept if !position.is_signed => {
+            NegotiationMove::Counter(position.price())
+        }
+        chosen => chosen,
+    };
+    answer(&task, choose).await.map(|_| decision)
+}

@@ -1,0 +1,190 @@
+//! The records that the server sends when it assigns a task to this worker.
+
+use std::collections::HashMap;
+
+use serde::Deserialize;
+use serde_json::Value;
+
+use crate::error::Result;
+use crate::json::{into_record, object_or_default, objects_or_default, or_default, take_field};
+
+/// The payload of a `task.assigned` event.
+pub struct Assignment {
+    pub task: AssignedTask,
+    /// The task as JSON. Handlers borrow their input and metadata from it.
+    pub task_json: Value,
+    pub options: AttemptOptions,
+    pub saved: SavedProgress,
+}
+
+impl Assignment {
+    /// # Errors
+    ///
+    /// Fails if the payload does not identify a task.
+    pub fn parse(mut payload: Value) -> Result<Self> {
+        let task_json = take_field(&mut payload, "task");
+        let mut checkpoint = take_field(&mut payload, "checkpoint");
+        let saved = SavedProgress {
+            first_page: take_field(&mut payload, "records"),
+            checkpoint: take_field(&mut checkpoint, "state"),
+        };
+
+        Ok(Self {
+            task: AssignedTask::deserialize(&task_json)?,
+            task_json,
+            options: into_record(payload),
+            saved,
+        })
+    }
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub struct AttemptOptions {
+    /// The attempt's number, starting at 1.
+    #[serde(deserialize_with = "or_default")]
+    pub attempt: Option<u64>,
+    /// The name of the task's conversation.
+    #[serde(deserialize_with = "or_default")]
+    pub conversation: Option<String>,
+    /// The sequence number of the last chunk that earlier attempts wrote.
+    #[serde(deserialize_with = "or_default")]
+    pub last_seq: Option<u64>,
+    /// True if a budget applies to the task.
+    #[serde(deserialize_with = "or_default")]
+    pub check_budget: bool,
+    /// True if no budget was spent at the time of the assignment.
+    #[serde(rename = "has_room", deserialize_with = "or_default")]
+    pub is_within_budget: bool,
+    /// True if the previous attempt or turn ran on another worker.
+    #[serde(deserialize_with = "or_default")]
+    pub moved: bool,
+}
+
+/// The progress of earlier attempts. It is parsed when the handler starts, because it may be large.
+pub struct SavedProgress {
+    /// The first [`RecordPage`], or null if the task has no step records.
+    pub first_page: Value,
+    /// The progress that an older library saved in place of step records, or null.
+    pub checkpoint: Value,
+}
+
+/// The fields of a task that the library reads.
+#[derive(Deserialize)]
+pub struct AssignedTask {
+    pub id: String,
+    #[serde(default, deserialize_with = "or_default")]
+    pub capability: String,
+    #[serde(default, deserialize_with = "or_default")]
+    pub client_agent_id: String,
+    /// The id of the end user.
+    #[serde(default, deserialize_with = "or_default")]
+    pub external_client: Option<String>,
+    #[serde(default, deserialize_with = "or_default")]
+    pub conversation_id: Option<String>,
+    #[serde(default, deserialize_with = "or_default")]
+    pub is_instruction: bool,
+    #[serde(default, deserialize_with = "or_default")]
+    pub updated_at: String,
+    /// The number of attempts that failed or were lost.
+    #[serde(default, deserialize_with = "or_default")]
+    pub tries: Option<u64>,
+
+    #[serde(default, deserialize_with = "or_default")]
+    pub price: Option<String>,
+    #[serde(default, deserialize_with = "or_default")]
+    pub up_to: Option<String>,
+    #[serde(default, deserialize_with = "or_default")]
+    pub charged: Option<String>,
+    /// The status of the payment, which is `held` while the price is in escrow.
+    #[serde(default, deserialize_with = "or_default")]
+    pub escrow: String,
+    #[serde(default, deserialize_with = "or_default")]
+    pub agreement_id: Option<String>,
+
+    /// The questions that are still open.
+    #[serde(default, deserialize_with = "objects_or_default")]
+    pub questions: Vec<OpenQuestionId>,
+    /// The times at which questions expired, by question id.
+    #[serde(default, deserialize_with = "or_default")]
+    pub expired_questions: HashMap<String, String>,
+
+    #[serde(default, deserialize_with = "object_or_default")]
+    pub schedule: ScheduleRun,
+    #[serde(default, deserialize_with = "object_or_default")]
+    pub trigger: TaskTrigger,
+    /// In a cleanup task, the outcome of the task that registered the cleanup.
+    #[serde(default, deserialize_with = "object_or_default")]
+    pub outcome: OriginalOutcome,
+
+    /// The parser's error, if the task's JSON could not be read. The channel adds this field.
+    #[serde(default, deserialize_with = "or_default")]
+    pub unreadable: Option<String>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub struct OpenQuestionId {
+    #[serde(deserialize_with = "or_default")]
+    pub id: String,
+}
+
+/// The run of a schedule that created a task.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub struct ScheduleRun {
+    #[serde(deserialize_with = "or_default")]
+    pub name: Option<String>,
+    #[serde(deserialize_with = "or_default")]
+    pub due_at: Option<String>,
+}
+
+/// The message, offer or vote that created a task.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub struct TaskTrigger {
+    #[serde(deserialize_with = "or_default")]
+    pub from_agent_id: Option<String>,
+    #[serde(deserialize_with = "or_default")]
+    pub message_id: Option<String>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub struct OriginalOutcome {
+    #[serde(deserialize_with = "or_default")]
+    pub task_id: Option<String>,
+    #[serde(deserialize_with = "or_default")]
+    pub status: String,
+    pub output: Value,
+    pub error: Value,
+}
+
+/// One page of a task's step records.
+#[derive(Deserialize)]
+pub struct RecordPage {
+    /// The records stay JSON until [`check_language`](super::language::check_language) has accepted
+    /// them.
+    pub records: Vec<Value>,
+    /// The number at which the next page starts.
+    pub next: Option<u64>,
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn an_assignment_needs_only_the_id_of_its_task() {
+        let task =
+            json!({ "id": "t", "input": [1.5], "price": null, "questions": null, "new": {} });
+        let assignment = Assignment::parse(json!({ "task": task, "records": null })).unwrap();
+        assert_eq!(assignment.task.id, "t");
+        assert_eq!(assignment.task.price, None);
+        assert_eq!(assignment.task_json, task);
+
+        assert!(Assignment::parse(json!({ "task": { "input": 1 } })).is_err());
+    }
+}

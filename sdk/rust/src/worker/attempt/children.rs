@@ -1,0 +1,107 @@
+//! Tracks an attempt's child tasks, and queues the children that are still to be created. This
+//! module does no I/O.
+
+use std::collections::{HashSet, VecDeque};
+
+use serde::de::IgnoredAny;
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+
+use crate::json::or_default;
+
+/// The fields of a child task that its parent needs.
+#[derive(Clone, Deserialize)]
+pub struct ChildTask {
+    pub id: String,
+    pub status: String,
+    #[serde(default, deserialize_with = "or_default")]
+    pub capability: String,
+    #[serde(default, deserialize_with = "or_default")]
+    pub parent_task_id: String,
+    #[serde(default, deserialize_with = "or_default")]
+    pub completed_at: String,
+    #[serde(default)]
+    pub output: Value,
+    /// True if the output was too large for this message, so that it must be fetched.
+    #[serde(default, deserialize_with = "or_default")]
+    pub output_omitted: bool,
+    #[serde(default)]
+    pub error: Value,
+    /// The things that the child is waiting for.
+    #[serde(default, deserialize_with = "or_default")]
+    pub waiting_for: Vec<IgnoredAny>,
+}
+
+impl ChildTask {
+    pub fn has_ended(&self) -> bool {
+        !matches!(self.status.as_str(), "pending" | "in_progress")
+    }
+
+    /// Returns the part that shows this child in its parent's stream.
+    pub fn part(&self) -> Value {
+        json!({ "type": "task", "id": self.id, "task_id": self.id, "name": self.capability, "status": self.status })
+    }
+}
+
+/// One item of a request to create children.
+#[derive(Serialize)]
+pub struct ChildRequest {
+    pub task: Value,
+    /// The number of the step record whose earlier child the new child continues.
+    pub record: Option<u32>,
+}
+
+/// A child that is still to be created.
+pub struct PendingChild {
+    pub request: ChildRequest,
+    /// The key of the call or map that waits for the child. The child is needed for as long as that
+    /// listener has an inbox.
+    pub listener: String,
+    /// The index of the child's input in a map.
+    pub index: usize,
+}
+
+#[derive(Default)]
+pub struct ChildTracker {
+    pub queue: VecDeque<PendingChild>,
+    /// The ids of the children that could not start at the last check, but might start if this task
+    /// were parked.
+    pub blocked: HashSet<String>,
+    /// The children whose price exceeded the budget, each with the milliseconds to wait.
+    pub over_budget: Vec<(PendingChild, u64)>,
+    pub is_sending: bool,
+    /// How many more open children the server accepts. It is unknown until the server rejects a
+    /// child.
+    pub capacity: Option<usize>,
+    /// The number of children that have ended.
+    pub ended_count: usize,
+}
+
+impl ChildTracker {
+    /// Returns whether a request is in flight or about to be sent.
+    pub fn is_busy(&self) -> bool {
+        self.is_sending || (!self.queue.is_empty() && self.capacity != Some(0))
+    }
+
+    /// Returns how long the task may sleep while children wait for budget. The server may wake it
+    /// sooner.
+    pub fn budget_wait_ms(&self) -> Option<u64> {
+        self.over_budget.iter().map(|(_, ms)| *ms).min()
+    }
+
+    /// Returns whether children are queued because the task has too many open children.
+    pub fn awaits_capacity(&self) -> bool {
+        !self.queue.is_empty() && self.capacity == Some(0)
+    }
+
+    pub fn record_end(&mut self) {
+        self.ended_count += 1;
+        self.release_capacity();
+    }
+
+    pub fn release_capacity(&mut self) {
+        if let Some(capacity) = &mut self.capacity {
+            *capacity += 1;
+        }
+    }
+}

@@ -1,0 +1,229 @@
+//! Assigns the external events that an attempt has fetched to the operations that wait for them.
+//! This module does no I/O.
+//!
+//! The operations that wait for one event name form a queue. The nth operation gets the nth event
+//! that no record has taken. If an operation's timeout passed before that event was stored, the
+//! event goes to the next operation.
+
+use std::collections::{BTreeMap, HashMap, HashSet};
+
+use serde::Deserialize;
+use serde_json::Value;
+
+use crate::error::{Error, Result};
+use crate::json::{or_default, view};
+use crate::time::parse_timestamp_ms;
+use crate::worker::replay::records::{Record, RecordStatus, Records};
+
+/// An external event, as the server stores it.
+#[derive(Clone)]
+pub struct StoredEvent {
+    /// The event's number within its task, starting at 1.
+    pub number: u64,
+    /// The time at which the server stored the event.
+    pub stored_ms: Option<u64>,
+    /// The complete event, which becomes the result in the step record.
+    pub json: Value,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct EventHeader<'a> {
+    #[serde(deserialize_with = "or_default")]
+    number: u64,
+    #[serde(deserialize_with = "or_default")]
+    at: &'a str,
+}
+
+impl StoredEvent {
+    pub fn new(json: Value) -> Self {
+        let header: EventHeader<'_> = view(&json);
+        Self {
+            number: header.number,
+            stored_ms: parse_timestamp_ms(header.at),
+            json,
+        }
+    }
+
+    pub fn parse_list(response: Value) -> Result<Vec<Self>> {
+        let Value::Array(events) = response else {
+            return Err(Error::coded(
+                "invalid_response",
+                "Muster's response is not a list of events",
+            ));
+        };
+
+        let events: Vec<Self> = events.into_iter().map(Self::new).collect();
+        if events.iter().any(|event| event.number == 0) {
+            return Err(Error::coded(
+                "invalid_response",
+                "Muster's response has an event without a number",
+            ));
+        }
+        Ok(events)
+    }
+}
+
+/// The events and the waiting operations for one event name.
+#[derive(Default)]
+pub struct EventInbox {
+    /// The keys of the waiting operations, in queue order.
+    pub receivers: Vec<String>,
+    /// The time at which each operation times out, by its key.
+    pub timeouts: HashMap<String, u64>,
+    /// The highest event number that was fetched.
+    pub read_to: u64,
+    /// A counter that increases whenever a new event may have arrived.
+    pub notifications: u64,
+    /// The value of `notifications` when the server last reported no further events.
+    pub current_at: Option<u64>,
+    /// The events that were fetched but not taken, by number.
+    events: BTreeMap<u64, StoredEvent>,
+    /// The highest event number that a record has taken.
+    taken_to: u64,
+    given_back: HashSet<u64>,
+}
+
+impl EventInbox {
+    /// Returns the event at an operation's position in the queue, even if the event came too late
+    /// for that operation.
+    fn event_for(&self, key: &str) -> Option<&StoredEvent> {
+        let mut events = self.events.values().peekable();
+        for receiver in &self.receivers {
+            if receiver == key || events.peek().is_none() {
+                return events.next();
+            }
+            events.next_if(|event| self.is_in_time(event, receiver));
+        }
+        None
+    }
+
+    fn is_in_time(&self, event: &StoredEvent, key: &str) -> bool {
+        self.timeouts
+            .get(key)
+            .is_none_or(|until| event.stored_ms <= Some(*until))
+    }
+
+    pub fn timely_event_for(&self, key: &str) -> Option<&StoredEvent> {
+        self.event_for(key)
+            .filter(|event| self.is_in_time(event, key))
+    }
+
+    pub fn leave(&mut self, key: &str) {
+        self.receivers.retain(|receiver| receiver != key);
+        self.timeouts.remove(key);
+    }
+
+    pub fn has_event_for(&self, key: &str) -> bool {
+        self.event_for(key).is_some()
+    }
+
+    pub fn is_current(&self) -> bool {
+        self.current_at == Some(self.notifications)
+    }
+
+    pub fn add_read(&mut self, event: StoredEvent) {
+        let number = event.number;
+        if number > self.read_to && !self.given_back.contains(&number) {
+            self.events.insert(number, event);
+        }
+        self.read_to = self.read_to.max(number);
+    }
+
+    /// Returns an event that the operation with this key had taken, and withdraws that operation's
+    /// record.
+    pub fn give_back(&mut self, key: &str, event: StoredEvent, records: &mut Records) {
+        // Once the withdrawal is stored, the server lists this event again. It must not be added
+        // twice.
+        self.given_back.insert(event.number);
+        self.events.insert(event.number, event);
+
+        if records
+            .get(key)
+            .is_some_and(|record| record.event.is_some())
+        {
+            let record = records.change(key);
+            record.status = RecordStatus::Withdrawn;
+            record.event = None;
+            record.order = None;
+            record.result = Value::Null;
+        }
+    }
+
+    /// Removes an operation from the queue, and returns its event if it has one.
+    pub fn take(&mut self, key: &str) -> Option<StoredEvent> {
+        let event = self
+            .timely_event_for(key)
+            .map(|event| event.number)
+            .and_then(|number| self.events.remove(&number));
+        self.leave(key);
+        event
+    }
+}
+
+#[derive(Default)]
+pub struct EventInboxes(HashMap<String, EventInbox>);
+
+impl EventInboxes {
+    pub fn inbox(&mut self, name: &str) -> &mut EventInbox {
+        self.0.entry(name.to_owned()).or_default()
+    }
+
+    /// Returns whether an operation has an event, or the server may have one for it.
+    pub fn may_have_event(&self, name: &str, key: &str) -> bool {
+        self.0
+            .get(name)
+            .is_none_or(|inbox| !inbox.is_current() || inbox.has_event_for(key))
+    }
+
+    pub fn restore(&mut self, records: &[Record]) {
+        for record in records {
+            if let Some(number) = record.event {
+                let inbox = self.inbox(&record.name);
+                inbox.taken_to = inbox.taken_to.max(number);
+            }
+        }
+    }
+
+    /// Returns the highest event number that this attempt has consumed for a name. When the task is
+    /// parked, the server wakes it at once if a later event exists.
+    pub fn known_number(&self, name: &str) -> u64 {
+        let inbox = self.0.get(name).filter(|inbox| inbox.events.is_empty());
+        inbox.map_or(0, |inbox| inbox.read_to.max(inbox.taken_to))
+    }
+
+    /// Returns the events that a race's losing branches have taken to their queues, unless a branch
+    /// began another operation after its event. This uses the records, because a replay may know
+    /// the winner before a losing branch runs. Returns the keys of the operations to wake.
+    pub fn withdraw_inside(&mut self, key: &str, records: &mut Records) -> Vec<String> {
+        let losers = records.inside(key).filter(|record| record.status.is_open());
+        let losers: Vec<String> = losers.map(|record| record.key.clone()).collect();
+        let mut woken = Vec::new();
+        for loser in losers {
+            let last_began = records.inside(&loser).map(|record| record.began).max();
+            let is_unused = |record: &&Record| record.event.is_some() && record.order > last_began;
+            let unused: Vec<Record> = records.inside(&loser).filter(is_unused).cloned().collect();
+            for record in unused {
+                let inbox = self.inbox(&record.name);
+                inbox.give_back(&record.key, StoredEvent::new(record.result), records);
+                woken.extend(inbox.receivers.iter().cloned());
+            }
+            woken.extend(self.withdraw_inside(&loser, records));
+        }
+
+        woken
+    }
+
+    /// Records that an event with this name may have arrived, or an event with any name if `name`
+    /// is `None`. Returns the keys of the operations to wake.
+    pub fn record_notification(&mut self, name: Option<&str>) -> Vec<String> {
+        let mut receivers = Vec::new();
+        for (inbox_name, inbox) in &mut self.0 {
+            if name.is_none_or(|name| name == inbox_name.as_str()) {
+                inbox.notifications += 1;
+                receivers.extend(inbox.receivers.iter().cloned());
+            }
+        }
+        receivers
+    }
+}

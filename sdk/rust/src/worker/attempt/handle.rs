@@ -1,0 +1,425 @@
+//! One attempt at a task, which lasts for as long as this worker holds the *claim* on that task,
+//! which is the exclusive right to run it. The handler, the supervisor and the connection share
+//! this value, and use it to wait for each other and to send requests. An attempt may end by
+//! *parking* the task, which frees the worker during a long wait and replays the handler
+//! afterwards.
+
+use std::future::poll_fn;
+use std::sync::{Arc, OnceLock};
+use std::task::Poll;
+use std::time::Duration;
+
+use futures_util::future::BoxFuture;
+use parking_lot::Mutex;
+use serde_json::Value;
+use tokio::sync::Notify;
+use tokio::sync::futures::Notified;
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+
+use super::assignment::{AssignedTask, AttemptOptions, RecordPage, SavedProgress};
+use super::language::check_language;
+use super::signing::WorkerAgent;
+use super::state::AttemptState;
+use super::stop_reason::StopReason;
+use crate::Log;
+use crate::client::transport::api::{Api, task_path};
+use crate::client::transport::channel::Channel;
+use crate::client::transport::responses::parse_response;
+use crate::error::{Error, Result};
+use crate::legacy_lists::LEGACY_LISTS;
+use crate::time::{now_ms, parse_timestamp_ms};
+use crate::worker::replay::outbox::Part;
+use crate::worker::replay::records::{ROOT, Record};
+use crate::worker::replay::scope::Wait;
+
+/// Smaller clock differences are ignored, because a task's `updated_at` may be a few milliseconds
+/// ahead of the server's own clock.
+const SKEW_MS_MIN: u64 = 20;
+/// For this long after an assignment, the server's own budget check also covers the first steps,
+/// which saves a request.
+const BUDGET_CHECK_VALID_FOR: Duration = Duration::from_millis(20);
+
+tokio::task_local! {
+    /// The attempt, and the key of the scope (the handler or a step) that is being polled. It is
+    /// not set in Tokio tasks that the handler spawns.
+    pub static CURRENT_SCOPE: (Arc<Attempt>, String);
+    /// Set on the thread of `Task::run_blocking`, and cancelled once nothing awaits that thread.
+    pub static ABANDONED: CancellationToken;
+}
+
+/// Wraps one try of the named step in the worker's middleware.
+pub type StepWrapper = Arc<dyn Fn(Arc<Attempt>, &str, JsonFuture) -> JsonFuture + Send + Sync>;
+
+pub type JsonFuture = BoxFuture<'static, Result<Value>>;
+
+/// The parts of the worker that an attempt uses.
+pub struct WorkerServices {
+    pub channel: Arc<Channel>,
+    pub agent: Arc<WorkerAgent>,
+    pub log: Log,
+    pub drain: CancellationToken,
+    pub step_wrapper: Option<StepWrapper>,
+}
+
+pub struct Attempt {
+    pub api: Arc<Api>,
+    pub agent: Arc<WorkerAgent>,
+    /// Cancelled when the worker begins to shut down.
+    pub drain: CancellationToken,
+    /// It is `None` if the worker has no middleware.
+    pub step_wrapper: Option<StepWrapper>,
+    pub task: AssignedTask,
+    pub task_json: Value,
+    /// Replaces the task's input if the library has added fields to it.
+    pub extended_input: OnceLock<Value>,
+    pub conversation: Option<String>,
+    pub number: u64,
+    pub has_moved: bool,
+    pub has_earlier_output: bool,
+    /// Whether each step must check the budget with the server before it begins.
+    pub has_budget: bool,
+    /// Until this time, the budget check can be skipped. See [`BUDGET_CHECK_VALID_FOR`].
+    pub within_budget_until: Option<Instant>,
+    pub state: Mutex<AttemptState>,
+    /// Cancelled when the claim is over, so that nothing more can be sent.
+    pub lost: CancellationToken,
+    /// Cancelled when the handler must stop.
+    pub ended: CancellationToken,
+    /// Cancelled when the program's runtime first polls the handler.
+    pub begun: CancellationToken,
+    /// Tracks the handler's future and its blocking threads.
+    pub running: TaskTracker,
+    stop_reason: OnceLock<StopReason>,
+    pub log: Log,
+    /// Held while an operation asks the server about the other branches of its race.
+    pub checking: tokio::sync::Mutex<()>,
+    /// How far this machine's clock is behind the server's clock.
+    behind_ms: u64,
+    channel: Arc<Channel>,
+    changed: Notify,
+}
+
+impl Attempt {
+    /// Call [`Self::load`] before running the handler.
+    pub fn new(
+        worker: WorkerServices,
+        task: AssignedTask,
+        task_json: Value,
+        options: AttemptOptions,
+    ) -> Self {
+        let lost = CancellationToken::new();
+        let number = options.attempt.unwrap_or(1);
+        let assigned_ms = parse_timestamp_ms(&task.updated_at).unwrap_or(0);
+        let skew_ms = assigned_ms.saturating_sub(now_ms());
+        let behind_ms = if skew_ms >= SKEW_MS_MIN { skew_ms } else { 0 };
+
+        Self {
+            api: worker.channel.api.clone(),
+            agent: worker.agent,
+            drain: worker.drain,
+            step_wrapper: worker.step_wrapper,
+            task,
+            task_json,
+            extended_input: OnceLock::new(),
+            conversation: options.conversation,
+            number,
+            has_moved: options.moved,
+            has_earlier_output: options.last_seq != Some(0),
+            has_budget: options.check_budget,
+            within_budget_until: options
+                .is_within_budget
+                .then(|| Instant::now() + BUDGET_CHECK_VALID_FOR),
+            state: Mutex::new(AttemptState::new(number, behind_ms)),
+            ended: lost.child_token(),
+            lost,
+            begun: CancellationToken::new(),
+            running: TaskTracker::new(),
+            stop_reason: OnceLock::new(),
+            log: worker.log,
+            checking: tokio::sync::Mutex::default(),
+            behind_ms,
+            channel: worker.channel,
+            changed: Notify::new(),
+        }
+    }
+
+    pub fn id(&self) -> &str {
+        &self.task.id
+    }
+
+    /// Returns the current time, corrected towards the server's clock. Timeouts are compared with
+    /// the server's timestamps, so with a slow clock an event that arrived in time would seem late.
+    pub fn now_ms(&self) -> u64 {
+        now_ms() + self.behind_ms
+    }
+
+    /// Restores the progress of earlier attempts, including the records that did not fit into the
+    /// assignment.
+    pub async fn load(&self, saved: SavedProgress) -> Result {
+        let records = if saved.first_page.is_null() {
+            Vec::new()
+        } else {
+            let page = parse_response("the step records", saved.first_page)?;
+            self.read_records(page, "").await?
+        };
+
+        self.state
+            .lock()
+            .restore(records, &saved.checkpoint, self.number);
+        Ok(())
+    }
+
+    /// Fetches the answers and child results whose notifications may have been missed.
+    pub async fn refresh(&self) -> Result {
+        let start = RecordPage {
+            records: Vec::new(),
+            next: Some(0),
+        };
+        self.read_records(start, "&waiting=true").await.map(drop)
+    }
+
+    /// Reads the records of `page` and of all following pages.
+    async fn read_records(&self, mut page: RecordPage, query: &str) -> Result<Vec<Record>> {
+        let mut records = Vec::new();
+        loop {
+            check_language(&page.records).map_err(|error| self.fail_with(error))?;
+            records.extend(self.change(|state| state.read_page(page.records))?);
+            let Some(next) = page.next else {
+                return Ok(records);
+            };
+
+            let path = task_path(self.id(), &format!("/records?from={next}{query}"));
+            page = parse_response("the step records", self.api.get(&path).await?)?;
+        }
+    }
+
+    /// Changes the state, and wakes everything that waits in [`Self::until`].
+    pub fn change<T>(&self, change: impl FnOnce(&mut AttemptState) -> T) -> T {
+        let result = change(&mut self.state.lock());
+        self.changed.notify_waiters();
+        result
+    }
+
+    pub fn next_change(&self) -> Notified<'_> {
+        self.changed.notified()
+    }
+
+    /// Calls `check` after each state change, until it returns a value. A handler can have too many
+    /// operations for that, so operations use [`Self::until_woken`].
+    pub async fn until<T>(&self, mut check: impl FnMut(&mut AttemptState) -> Option<T>) -> T {
+        loop {
+            let changed = self.changed.notified();
+            if let Some(value) = check(&mut self.state.lock()) {
+                return value;
+            }
+            changed.await;
+        }
+    }
+
+    /// Calls `check` each time that the operation with this key is woken, until it returns a value.
+    pub async fn until_woken<T>(
+        &self,
+        key: &str,
+        mut check: impl FnMut(&mut AttemptState) -> Option<T>,
+    ) -> Result<T> {
+        let woken = poll_fn(|context| {
+            let mut state = self.state.lock();
+            if let Some(value) = check(&mut state) {
+                return Poll::Ready(value);
+            }
+
+            state.wakers.insert(key.to_owned(), context.waker().clone());
+            Poll::Pending
+        });
+        self.unless_ended(woken).await
+    }
+
+    /// Runs `work`, and fails if the attempt ends first. The handler's future is dropped at that
+    /// point, but Tokio tasks that it spawned are not, and they need this error.
+    pub async fn unless_ended<T>(&self, work: impl Future<Output = T>) -> Result<T> {
+        self.ended.run_until_cancelled(work).await.ok_or_else(ended)
+    }
+
+    pub fn check_running(&self) -> Result {
+        if self.ended.is_cancelled() {
+            Err(ended())
+        } else {
+            check_awaited()
+        }
+    }
+
+    pub fn stop_reason(&self) -> Option<StopReason> {
+        self.stop_reason.get().copied()
+    }
+
+    /// Interrupts the handler, unless it has already ended. Only the first reason is recorded.
+    pub fn stop(&self, reason: StopReason) {
+        if !self.ended.is_cancelled() {
+            self.stop_reason.get_or_init(|| reason);
+            self.ended.cancel();
+        }
+    }
+
+    /// Like [`Self::stop`], for when the server has ended the claim.
+    pub fn lose(&self, reason: StopReason) {
+        self.stop(reason);
+        self.lost.cancel();
+    }
+
+    /// Fails the task, even if the handler catches the returned error.
+    pub fn fail_with(&self, error: Error) -> Error {
+        self.state.lock().fault.get_or_insert_with(|| error.clone());
+        self.stop(StopReason::Lost);
+        error
+    }
+
+    /// Stops the handler and parks the task for this long. The task's open operations do not wake
+    /// it earlier.
+    pub fn park_for(&self, ms: u64) -> Error {
+        self.state.lock().sleep_ms = Some(ms);
+        self.stop(StopReason::Parked);
+        ended()
+    }
+
+    /// Awaits `end`, with the scope marked as waiting. The task may be parked during that time.
+    pub async fn wait_in<T>(
+        &self,
+        key: &str,
+        wait: Wait,
+        end: impl Future<Output = Result<T>>,
+    ) -> Result<T> {
+        let set = |wait| {
+            self.change(|state| {
+                state.replay.set_wait(key, wait);
+                state.progress += 1;
+            });
+        };
+        set(Some(wait));
+        let ended = end.await?;
+        set(None);
+        Ok(ended)
+    }
+
+    /// Returns the key of the scope (the handler or a step) in which the caller runs.
+    pub fn scope(&self) -> Result<String> {
+        self.check_running()?;
+        Ok(CURRENT_SCOPE
+            .try_with(|(_, key)| key.clone())
+            .unwrap_or_else(|_| ROOT.into()))
+    }
+
+    /// Runs the handler, or one try of a step's function.
+    pub fn run_in<F: Future>(
+        self: &Arc<Self>,
+        key: &str,
+        work: F,
+    ) -> impl Future<Output = F::Output> + use<F> {
+        self.state.lock().anchor();
+        LEGACY_LISTS.scope(
+            self.has_legacy_records(),
+            CURRENT_SCOPE.scope((self.clone(), key.to_owned()), work),
+        )
+    }
+
+    /// Whether an older library has written any of the task's records.
+    pub fn has_legacy_records(&self) -> bool {
+        !self.state.lock().replay.records.legacy_keys.is_empty()
+    }
+
+    pub async fn write(&self, part: Value) -> Result {
+        match self.write_in(&self.scope()?, part.into()).await {
+            // The result of a spawned task is easily ignored, and this output would then silently
+            // be missing. The whole task fails instead.
+            Err(error) if error.is_fatal() && CURRENT_SCOPE.try_with(|_| ()).is_err() => {
+                Err(self.fail_with(Error::fatal(format!(
+                    "{error}. Code that you start with `tokio::spawn` or in a new thread runs outside the \
+                     current step. To write output as part of the step, use join! or task.run_blocking() instead"
+                ))))
+            }
+            written => written,
+        }
+    }
+
+    pub async fn write_in(&self, scope: &str, part: Part) -> Result {
+        self.change(|state| check_awaited().and_then(|()| state.replay.write(scope, part)))?;
+        // Yield now and then, because a handler that awaits nothing else could not be cancelled.
+        tokio::task::coop::consume_budget().await;
+        self.unless_ended(self.until(|state| (!state.replay.outbox.is_full()).then_some(())))
+            .await
+    }
+
+    /// Returns once the server has all output, records and log lines.
+    pub async fn flush(&self) {
+        self.change(|state| state.replay.save_all());
+        self.until(|state| state.replay.outbox.is_flushed().then_some(()))
+            .await;
+    }
+
+    /// Logs a warning about the records in a scope that this replay did not reach.
+    pub fn report_left_behind(&self, scope: &str) {
+        let mut names = self.state.lock().replay.leave_behind(scope);
+        if names.is_empty() {
+            return;
+        }
+
+        names.truncate(10);
+        let advice = "If you renamed a step, pass its old name in the step's `formerly` option. Without that \
+             option, the renamed step runs again.";
+        (self.log)(&format!(
+            "task {}: the replay did not reach the recorded operations '{}'. An earlier attempt ran them, but \
+             this attempt skipped them. {advice}",
+            self.id(),
+            names.join("', '")
+        ));
+        self.change(|state| state.replay.save());
+    }
+
+    /// Adds the fields that identify this attempt to a request.
+    pub fn with_claim(&self, mut fields: Value) -> Value {
+        fields["task_id"] = self.id().into();
+        fields["attempt"] = self.number.into();
+        fields
+    }
+
+    pub async fn send(&self, action: &str, fields: Value) -> Result {
+        self.send_encoded(action, self.with_claim(fields).to_string())
+            .await
+    }
+
+    pub async fn send_encoded(&self, action: &str, payload: String) -> Result {
+        self.stop_if_claim_lost(self.channel.send_action(self.id(), action, payload).await)
+    }
+
+    /// Handles the response to a request that requires the claim. If the error shows that the claim
+    /// is over, this ends the attempt and returns a default value.
+    pub fn stop_if_claim_lost<T: Default>(&self, response: Result<T>) -> Result<T> {
+        let Some(reason) = response.as_ref().err().and_then(StopReason::from_error) else {
+            return response;
+        };
+        self.lose(reason);
+        Ok(T::default())
+    }
+}
+
+/// Fails on a blocking thread that has outlived its step, because the thread must not write into a
+/// later step.
+fn check_awaited() -> Result {
+    if ABANDONED
+        .try_with(CancellationToken::is_cancelled)
+        .unwrap_or(false)
+    {
+        return Err(Error::coded(
+            "claim_lost",
+            "this thread can no longer use the task, because the step that started this thread has \
+             ended",
+        ));
+    }
+
+    Ok(())
+}
+
+fn ended() -> Error {
+    Error::coded("claim_lost", "the task was cancelled or parked")
+}

@@ -1,0 +1,12 @@
+//! One attempt at a task: the server's assignment, and the state that the handler shares with the
+//! rest of the worker. Start with `handle`.
+
+pub mod assignment;
+pub mod children;
+pub mod event_queues;
+pub mod handle;
+pub mod language;
+pub mod outcomes;
+pub mod signing;
+pub mod state;
+pub mod stop_reason;

@@ -1,0 +1,265 @@
+//! The mutable state of an attempt, which its handler, its supervisor and the connection share
+//! under one lock. This module also decides when each waiting operation is woken.
+
+use std::collections::{HashMap, HashSet, VecDeque};
+use std::task::Waker;
+
+use serde::Deserialize;
+use serde_json::Value;
+
+use super::children::{ChildTask, ChildTracker};
+use super::event_queues::EventInboxes;
+use super::outcomes::{Outcomes, WaitOutcome};
+use crate::amount::Amount;
+use crate::client::transport::responses::parse_response;
+use crate::error::{Error, Result};
+use crate::json::{or_default, take_field, view};
+use crate::time::{now_ms, parse_timestamp_ms};
+use crate::worker::replay::engine::Replay;
+use crate::worker::replay::records::Record;
+use crate::worker::replay::scope::Wait;
+
+/// This many polls are enough for a result to pass through a semaphore on its way to the next
+/// operation.
+const ANCHORED_POLLS: u8 = 3;
+
+/// The fields that the server adds to a record whose question or child has ended.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct RecordOutcomeFields {
+    #[serde(deserialize_with = "or_default")]
+    question: Option<String>,
+    #[serde(deserialize_with = "or_default")]
+    answered_at: String,
+}
+
+pub struct AttemptState {
+    pub replay: Replay,
+    pub outcomes: Outcomes,
+    pub children: ChildTracker,
+    pub events: EventInboxes,
+    pub question_ids: HashSet<String>,
+    /// For each question name, the numeric suffix of its newest id.
+    pub last_suffixes: HashMap<String, u32>,
+    pub message_ids: HashSet<String>,
+    /// The states that the handler saved for later turns, by name.
+    pub turn_states: HashMap<String, Value>,
+    /// An error that fails the task even if the handler catches it.
+    pub fault: Option<Error>,
+    /// Whether a budget was spent, according to the response to the last usage report.
+    pub is_spent: bool,
+    /// The task's total charge, once this attempt has charged something.
+    pub charged: Option<Amount>,
+    /// The `order` of the last operation that this retry inherited from the original task.
+    pub last_inherited_order: u32,
+    /// Whether an earlier attempt or task has run the handler.
+    pub is_replay: bool,
+    /// Set if the handler was stopped so that the task is parked for this long.
+    pub sleep_ms: Option<u64>,
+    /// A counter that increases whenever an operation begins, waits, resumes or ends.
+    pub progress: u64,
+    /// The number of further handler polls in which a new operation counts as *anchored*. An
+    /// anchored operation directly follows the start or end of another, so it begins in the same
+    /// order in a replay.
+    pub anchored_polls: u8,
+    pub wakers: HashMap<String, Waker>,
+    /// The commit number and key of each operation that waits for its commit to be stored, oldest
+    /// first.
+    pub committing: VecDeque<(u64, String)>,
+    /// The keys of the operations that may not commit yet, because another branch has unfinished
+    /// output.
+    pub blocked: HashSet<String>,
+    /// The keys of the failed operations that wait for the steps of parallel branches to finish.
+    pub failing: HashSet<String>,
+}
+
+impl AttemptState {
+    pub fn new(attempt: u64, behind_ms: u64) -> Self {
+        let mut replay = Replay::new(Vec::new(), &Value::Null, attempt, now_ms);
+        replay.behind_ms = behind_ms;
+        Self {
+            replay,
+            is_replay: attempt > 1,
+            outcomes: Outcomes::default(),
+            children: ChildTracker::default(),
+            events: EventInboxes::default(),
+            question_ids: HashSet::new(),
+            last_suffixes: HashMap::new(),
+            message_ids: HashSet::new(),
+            turn_states: HashMap::new(),
+            fault: None,
+            is_spent: false,
+            charged: None,
+            last_inherited_order: 0,
+            sleep_ms: None,
+            progress: 0,
+            anchored_polls: ANCHORED_POLLS,
+            wakers: HashMap::new(),
+            committing: VecDeque::new(),
+            blocked: HashSet::new(),
+            failing: HashSet::new(),
+        }
+    }
+
+    pub fn restore(&mut self, records: Vec<Record>, checkpoint: &Value, attempt: u64) {
+        self.is_replay |= !records.is_empty();
+        let behind_ms = self.replay.behind_ms;
+        self.replay = Replay::new(records, checkpoint, attempt, now_ms);
+        self.replay.behind_ms = behind_ms;
+        let all = self.replay.records.all();
+        self.events.restore(all);
+        self.question_ids.extend(
+            all.iter()
+                .flat_map(|record| record.state.former_ids.iter().chain(&record.question))
+                .cloned(),
+        );
+
+        self.message_ids
+            .extend(all.iter().filter_map(|record| record.state.message.clone()));
+        let inherited = all
+            .iter()
+            .filter(|record| record.attempt == 0)
+            .filter_map(|record| record.order);
+        self.last_inherited_order = inherited.max().unwrap_or(0);
+        self.anchor();
+    }
+
+    pub fn anchor(&mut self) {
+        self.anchored_polls = ANCHORED_POLLS;
+        self.progress += 1;
+    }
+
+    pub fn wake(&mut self, key: &str) {
+        if let Some(waker) = self.wakers.remove(key) {
+            waker.wake();
+        }
+    }
+
+    /// Wakes the operations that may proceed after another operation has ended or committed.
+    pub fn wake_next(&mut self) {
+        let replay = &self.replay;
+        let free = self.blocked.extract_if(|key| replay.may_commit(key));
+        for key in free
+            .chain(replay.next_to_leave().map(str::to_owned))
+            .collect::<Vec<_>>()
+        {
+            self.wake(&key);
+        }
+    }
+
+    /// Records that an external event with this name may have arrived, or an event with any name if
+    /// `name` is `None`.
+    pub fn notify_event_receivers(&mut self, name: Option<&str>) {
+        for key in self.events.record_notification(name) {
+            self.wake(&key);
+        }
+    }
+
+    /// Withdraws the operations that a race's losing branches have left open.
+    pub fn withdraw_losers(&mut self, race: &str) {
+        for key in self.events.withdraw_inside(race, &mut self.replay.records) {
+            self.wake(&key);
+        }
+        self.replay.withdraw_inside(race);
+    }
+
+    /// Wakes the operations that wait for events with this name.
+    pub fn wake_receivers(&mut self, name: &str) {
+        for key in self.events.inbox(name).receivers.clone() {
+            self.wake(&key);
+        }
+    }
+
+    /// The ids of the children that open operations wait for.
+    pub fn awaited_children(&self) -> Vec<&str> {
+        let listener_of = |wait| {
+            if let Wait::Children(listener) = wait {
+                Some(listener)
+            } else {
+                None
+            }
+        };
+        let listeners: HashSet<String> = self
+            .replay
+            .waits()
+            .into_iter()
+            .filter_map(listener_of)
+            .collect();
+        self.outcomes
+            .awaited_children(|listener| listeners.contains(listener))
+    }
+
+    /// Returns whether this attempt waits for a child that cannot start until this task is parked.
+    pub fn blocks_child(&self) -> bool {
+        let blocked = &self.children.blocked;
+        !blocked.is_empty()
+            && self
+                .awaited_children()
+                .into_iter()
+                .any(|child| blocked.contains(child))
+    }
+
+    pub fn acknowledge(&mut self) {
+        self.replay.outbox.acknowledge();
+        while let Some((_, key)) = self
+            .committing
+            .pop_front_if(|(number, _)| *number <= self.replay.outbox.stored_commits)
+        {
+            self.wake(&key);
+        }
+    }
+
+    /// Delivers an answer. A notification omits a large answer, which must then be fetched.
+    pub fn answered(&mut self, question_id: &str, answer: Value, answered_at: &str) {
+        if answer.is_null() {
+            self.outcomes.refresh_soon();
+        } else {
+            self.announce(
+                format!("question:{question_id}"),
+                WaitOutcome::Answer(answer),
+                answered_at,
+            );
+        }
+    }
+
+    pub fn child_ended(&mut self, child: &ChildTask) {
+        let outcome = WaitOutcome::ChildEnded(child.clone());
+        if self.announce(format!("child:{}", child.id), outcome, &child.completed_at) {
+            self.children.record_end();
+        }
+    }
+
+    /// Parses stored records, and delivers the outcomes that the server attached to them.
+    pub fn read_page(&mut self, stored: Vec<Value>) -> Result<Vec<Record>> {
+        let mut records = Vec::new();
+        for mut record in stored {
+            let outcome = take_field(&mut record, "outcome");
+            if !outcome.is_null() {
+                let fields: RecordOutcomeFields = view(&record);
+                match fields.question {
+                    Some(question_id) => self.answered(&question_id, outcome, &fields.answered_at),
+                    None => self.child_ended(&parse_response("a child task", outcome)?),
+                }
+            }
+            records.push(Record::deserialize(record)?);
+        }
+
+        Ok(records)
+    }
+
+    /// Delivers an outcome, and returns whether it was new.
+    fn announce(&mut self, name: String, outcome: WaitOutcome, stored_at: &str) -> bool {
+        if self.outcomes.is_known(&name) {
+            return false;
+        }
+
+        if let Some(stored_ms) = parse_timestamp_ms(stored_at) {
+            self.outcomes.times.insert(name.clone(), stored_ms);
+        }
+        if let Some(listener) = self.outcomes.announce(name, outcome) {
+            self.progress += 1;
+            self.wake(&listener);
+        }
+        true
+    }
+}

@@ -1,0 +1,151 @@
+//! Creates the background children of `Task::start`. In a retry, it also continues those children,
+//! even though the code that started them does not run again.
+//!
+//! Each child has two records. The step's record contains the request, and a retry keeps or drops
+//! it together with the enclosing steps. A waiting call record at the top level of the handler
+//! contains the child's id. A retry reopens that record, and the server uses it to find the child
+//! to continue.
+
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+use super::creation::{is_final_budget_refusal, post_children};
+use crate::client::tasks::targets::TaskRequestView;
+use crate::error::{Error, Result};
+use crate::json::{into_record, or_default, text, view};
+use crate::worker::attempt::children::ChildRequest;
+use crate::worker::attempt::handle::Attempt;
+use crate::worker::operations::usage::pause_for_budget;
+use crate::worker::replay::records::{
+    ROOT, Record, RecordKind, RecordStatus, Records, STARTED_KEY_PREFIX, key_stem,
+};
+
+/// The suffix of the id of a step that starts a child.
+pub const ID_SUFFIX: &str = ":$start";
+
+/// The recorded result of a step that starts a child.
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct StartResult {
+    #[serde(deserialize_with = "or_default")]
+    pub child: String,
+    pub request: Value,
+}
+
+fn call_key(request: &Value) -> String {
+    format!(
+        "{STARTED_KEY_PREFIX}{}#1",
+        text(&view::<TaskRequestView<'_>>(request).key)
+    )
+}
+
+fn call_number(attempt: &Attempt, request: &Value) -> Option<u32> {
+    attempt
+        .state
+        .lock()
+        .replay
+        .records
+        .get(&call_key(request))
+        .map(|call| call.number)
+}
+
+/// Returns the id of the child that this task already has for a request.
+fn recorded_child(attempt: &Attempt, request: &Value) -> Option<String> {
+    let state = attempt.state.lock();
+    let call = state.replay.records.get(&call_key(request))?;
+    if call.status == RecordStatus::Waiting {
+        call.child.clone()
+    } else {
+        None
+    }
+}
+
+/// Creates or continues the child, unless this task already has it, and returns the child's id. The
+/// request's key makes this safe to repeat.
+pub async fn ensure_child(attempt: &Attempt, request: &Value) -> Result<String> {
+    if let Some(child) = recorded_child(attempt, request) {
+        return Ok(child);
+    }
+
+    let creation = ChildRequest {
+        task: request.clone(),
+        record: call_number(attempt, request),
+    };
+    let child = loop {
+        let wait_ms = match post_children(attempt, &[&creation]).await?.remove(0) {
+            Ok(child) => break child.id,
+            Err(error) if is_final_budget_refusal(&error) => return Err(attempt.fail_with(error)),
+            Err(error) => error.known_details().wait_ms.ok_or(error)?,
+        };
+        Box::pin(pause_for_budget(attempt, wait_ms)).await?;
+    };
+
+    let fields: TaskRequestView<'_> = view(request);
+    let target = fields.capability.unwrap_or(fields.provider_agent_id);
+    attempt.change(|state| {
+        let call = state.replay.put(ROOT, &call_key(request));
+        call.kind = RecordKind::Call;
+        call.name = format!("started {target}");
+        call.status = RecordStatus::Waiting;
+        call.child = Some(child.clone());
+        call.tries = 1;
+        // A retry with `from` drops the records that began after that step. This record must
+        // survive, so it counts as the first.
+        call.began = 0;
+    });
+    Ok(child)
+}
+
+/// Continues the children that were started inside a step that does not run again. An error fails
+/// the task, because the handler would mistake it for the step's own error.
+pub async fn continue_children_in(attempt: &Attempt, key: &str) -> Result {
+    for request in requests_to_continue(attempt, key)? {
+        if let Err(error) = Box::pin(ensure_child(attempt, &request)).await {
+            attempt.check_running()?;
+            let step = call_number(attempt, &request).map(|number| format!(" of step {number}"));
+            let message = format!(
+                "Muster could not retry the child task{}: {error}",
+                step.unwrap_or_default()
+            );
+            return Err(attempt.fail_with(Error::fatal(message)));
+        }
+    }
+
+    Ok(())
+}
+
+/// Returns the requests of the children that were started inside an operation. For the winner of a
+/// race, this includes the other branches.
+fn requests_to_continue(attempt: &Attempt, key: &str) -> Result<Vec<Value>> {
+    let state = attempt.state.lock();
+    let scope = state.replay.scope(key);
+    let outer = if scope.identity.kind == RecordKind::Branch {
+        scope.parent()
+    } else {
+        key
+    };
+
+    let mut requests = Vec::new();
+    if let Some(outer) = state.replay.records.get(outer) {
+        add_requests(&state.replay.records, outer, &mut requests)?;
+    }
+    Ok(requests)
+}
+
+fn add_requests(records: &Records, outer: &Record, requests: &mut Vec<Value>) -> Result {
+    if outer.status == RecordStatus::Completed && key_stem(&outer.key).ends_with(ID_SUFFIX) {
+        requests.push(into_record::<StartResult>(outer.value()?).request);
+    }
+
+    for inner in records.inside(&outer.key) {
+        // Inner steps that the last try of a step did not reach are not part of its result.
+        let is_from_earlier_try = inner.kind == RecordKind::Step
+            && matches!(inner.status, RecordStatus::Pending | RecordStatus::Failed)
+            && outer.status.is_finished();
+        if !inner.left_behind && !is_from_earlier_try {
+            add_requests(records, inner, requests)?;
+        }
+    }
+
+    Ok(())
+}

@@ -1,0 +1,322 @@
+//! Creates a task's children in batches, without exceeding the server's limit on open children. The
+//! supervisor runs these loops beside the handler. A waiting task may be *parked*, which frees its
+//! worker slot until its children have ended.
+
+use std::collections::HashSet;
+use std::time::Duration;
+
+use serde::Deserialize;
+use serde_json::{Value, json};
+use tokio::time::sleep;
+
+use crate::client::transport::api::task_path;
+use crate::client::transport::responses::parse_response;
+use crate::error::{Error, Result, TaskError};
+use crate::json::{into_record, or_default, view};
+use crate::worker::attempt::children::{ChildRequest, ChildTask, PendingChild};
+use crate::worker::attempt::handle::Attempt;
+use crate::worker::attempt::outcomes::CreatedChild;
+use crate::worker::attempt::state::AttemptState;
+use crate::worker::replay::scope::Wait;
+
+const BATCH_MAX: usize = 100;
+/// A batch ends after the child that exceeds this size.
+const BATCH_BYTES: usize = 128 * 1024;
+/// The reason for cancelling a child whose call was dropped before it had a record. A later try
+/// finds that child by its key, recognises this reason, and creates a new child.
+const ABANDONED_CALL_REASON: &str = "its call was abandoned";
+/// How often a task that still occupies its slot asks whether its children can start. Most waiting
+/// tasks are parked before the first check.
+const WATCH_MS: u64 = 2_500;
+/// A replay checks sooner. Otherwise, parents that poll would keep passing around the slot that
+/// their children need.
+const FIRST_WATCH_MS: u64 = 100;
+/// How often a task that cannot be parked retries a child whose price exceeded the budget.
+const BUDGET_POLL: Duration = Duration::from_secs(5);
+
+/// The server's response for one child. It has either `child` or `refusal`.
+#[derive(Deserialize)]
+struct CreationResponse {
+    child: Option<ChildTask>,
+    #[serde(default)]
+    refusal: Value,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct CreationRefusal<'a> {
+    #[serde(deserialize_with = "or_default")]
+    reason: &'a str,
+    #[serde(deserialize_with = "or_default")]
+    message: Option<&'a str>,
+}
+
+/// The ids of a task's children that cannot start yet.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct QueuedChildren {
+    /// The children that wait for a free worker slot.
+    #[serde(deserialize_with = "or_default")]
+    for_worker: Vec<String>,
+    /// The children that wait because of a rule's limit.
+    #[serde(deserialize_with = "or_default")]
+    for_rule: Vec<String>,
+}
+
+struct Batch {
+    creations: Vec<PendingChild>,
+    /// The number of children that had ended when the batch was taken from the queue.
+    ended_before: usize,
+}
+
+fn take_batch(state: &mut AttemptState) -> Option<Batch> {
+    let AttemptState {
+        children, outcomes, ..
+    } = state;
+    let count_max = children.capacity.unwrap_or(BATCH_MAX).min(BATCH_MAX);
+    let mut creations = Vec::new();
+    let mut bytes = 0;
+    while creations.len() < count_max
+        && bytes < BATCH_BYTES
+        && let Some(creation) = children.queue.pop_front()
+    {
+        if outcomes.inboxes.contains_key(&creation.listener) {
+            bytes += serde_json::to_vec(&creation.request).map_or(0, |json| json.len());
+            creations.push(creation);
+        }
+    }
+
+    children.capacity = children.capacity.map(|capacity| capacity - creations.len());
+    children.is_sending = !creations.is_empty();
+    children.is_sending.then_some(Batch {
+        creations,
+        ended_before: children.ended_count,
+    })
+}
+
+pub async fn fetch_child(attempt: &Attempt, id: &str) -> Result<ChildTask> {
+    parse_response("a child task", attempt.api.get(&task_path(id, "")).await?)
+}
+
+/// Asks the server to create children, and returns one result for each request.
+pub async fn post_children(
+    attempt: &Attempt,
+    requests: &[&ChildRequest],
+) -> Result<Vec<Result<ChildTask>>> {
+    let path = task_path(attempt.id(), "/children");
+    let response = attempt
+        .api
+        .post(&path, &json!({ "children": requests }))
+        .await?;
+    let responses: Vec<CreationResponse> = parse_response("the new child tasks", response)?;
+    if responses.len() != requests.len() {
+        let message = format!(
+            "Muster returned {} results for {} child tasks",
+            responses.len(),
+            requests.len()
+        );
+        return Err(Error::coded("invalid_response", message));
+    }
+
+    Ok(responses.into_iter().map(child_or_error).collect())
+}
+
+fn child_or_error(response: CreationResponse) -> Result<ChildTask> {
+    if let Some(child) = response.child {
+        return Ok(child);
+    }
+
+    let CreationRefusal { reason, message } = view(&response.refusal);
+    let error = Error::coded(reason, message.unwrap_or(reason));
+    Err(error.with_details(response.refusal))
+}
+
+/// Returns whether a budget has rejected a child's price permanently. That fails the task. The
+/// handler must not catch the error, because a replay after a refund would take another path.
+pub fn is_final_budget_refusal(error: &Error) -> bool {
+    error.code() == Some("budget_spent") && error.known_details().wait_ms.is_none()
+}
+
+fn was_abandoned(child: &ChildTask) -> bool {
+    let message = view::<TaskError<'_>>(&child.error).message;
+    child.status == "cancelled" && message.is_some_and(|message| message == ABANDONED_CALL_REASON)
+}
+
+/// Passes each result to its listener, or queues the child again. Returns the new children that no
+/// listener waits for any more.
+fn deliver(
+    state: &mut AttemptState,
+    batch: Batch,
+    results: Vec<Result<ChildTask>>,
+) -> Vec<ChildTask> {
+    let mut deferred = Vec::new();
+    let mut unwanted = Vec::new();
+    for (mut creation, child) in batch.creations.into_iter().zip(results) {
+        match &child {
+            Err(error) => {
+                let details = error.known_details();
+                if details.setting == "limits.open_children_max" && details.limit != Some(0) {
+                    deferred.push(creation);
+                    continue;
+                }
+
+                state.children.release_capacity();
+                if let Some(ms) = details.wait_ms {
+                    state.children.over_budget.push((creation, ms));
+                    continue;
+                }
+            }
+            Ok(child) if was_abandoned(child) => {
+                // The key belongs to a cancelled child, so try again with another key.
+                state.children.release_capacity();
+                if let Some(Value::String(key)) = creation.request.task.get_mut("key") {
+                    key.push('+');
+                }
+                state.children.queue.push_front(creation);
+                continue;
+            }
+            Ok(child) if child.has_ended() => state.child_ended(child),
+            Ok(_) => {}
+        }
+
+        match state.outcomes.inboxes.get_mut(&creation.listener) {
+            Some(inbox) => inbox.created.push(CreatedChild {
+                index: creation.index,
+                child,
+            }),
+            None => unwanted.extend(child),
+        }
+        state.wake(&creation.listener);
+    }
+
+    if !deferred.is_empty() {
+        // The task was at its limit, so only children that have ended since then make space.
+        state.children.capacity = Some(state.children.ended_count - batch.ended_before);
+        for creation in deferred.into_iter().rev() {
+            state.children.queue.push_front(creation);
+        }
+    }
+
+    unwanted
+}
+
+/// Creates the queued children, with one request at a time.
+pub async fn create_children(attempt: &Attempt) -> ! {
+    loop {
+        let batch = attempt.until(take_batch).await;
+        let requests: Vec<_> = batch
+            .creations
+            .iter()
+            .map(|creation| &creation.request)
+            .collect();
+        let results = match post_children(attempt, &requests).await {
+            Ok(results) => {
+                fail_if_over_budget(attempt, &batch, &results);
+                results
+            }
+            Err(error) => vec![Err(error); requests.len()],
+        };
+
+        let unwanted = attempt.change(|state| deliver(state, batch, results));
+        for child in unwanted {
+            if attempt.ended.is_cancelled() {
+                break;
+            }
+
+            // The child's call was dropped before it had a record through which the server could
+            // cancel the child. This request fails harmlessly if the child has already ended.
+            let path = task_path(&child.id, "/cancel");
+            let _ = attempt
+                .api
+                .post(&path, &json!({ "reason": ABANDONED_CALL_REASON }))
+                .await;
+        }
+
+        attempt.change(|state| state.children.is_sending = false);
+    }
+}
+
+fn fail_if_over_budget(attempt: &Attempt, batch: &Batch, results: &[Result<ChildTask>]) {
+    for (creation, result) in batch.creations.iter().zip(results) {
+        let is_awaited = || {
+            attempt
+                .state
+                .lock()
+                .outcomes
+                .inboxes
+                .contains_key(&creation.listener)
+        };
+        if let Err(error) = result
+            && is_final_budget_refusal(error)
+            && is_awaited()
+        {
+            _ = attempt.fail_with(error.clone());
+        }
+    }
+}
+
+/// Periodically queues the children again whose price exceeded the budget.
+pub async fn retry_over_budget_children(attempt: &Attempt) -> ! {
+    loop {
+        attempt.until(|state| state.children.budget_wait_ms()).await;
+        sleep(BUDGET_POLL).await;
+        attempt.change(|AttemptState { children, .. }| {
+            for (creation, _) in children.over_budget.drain(..).rev() {
+                children.queue.push_front(creation);
+            }
+        });
+    }
+}
+
+/// Keeps [`Children::blocked`] up to date. `needs_slot` returns whether this worker has no free
+/// slot for a child.
+pub async fn watch_children(attempt: &Attempt, needs_slot: &(dyn Fn() -> bool + Sync)) -> ! {
+    attempt
+        .until(|state| state.outcomes.has_listeners().then_some(()))
+        .await;
+    sleep(Duration::from_millis(FIRST_WATCH_MS)).await;
+
+    let keeps_slot = |state: &AttemptState| {
+        let polls = state
+            .replay
+            .waits()
+            .iter()
+            .filter_map(Wait::until)
+            .any(|until| until < attempt.now_ms() + WATCH_MS);
+        polls || !state.outcomes.message_listeners.is_empty()
+    };
+
+    if attempt.number == 1 || !keeps_slot(&attempt.state.lock()) {
+        sleep(Duration::from_millis(WATCH_MS)).await;
+    }
+
+    loop {
+        if !attempt.state.lock().awaited_children().is_empty() {
+            match attempt
+                .api
+                .get(&task_path(attempt.id(), "/children/queued"))
+                .await
+            {
+                Ok(response) => {
+                    let queued: QueuedChildren = into_record(response);
+                    let mut blocked: HashSet<String> = queued.for_rule.into_iter().collect();
+                    if needs_slot() {
+                        blocked.extend(queued.for_worker);
+                    }
+
+                    attempt.change(|state| {
+                        state.children.blocked = blocked;
+                        state.progress += u64::from(state.blocks_child());
+                    });
+                }
+                // An older server does not have this route.
+                Err(error) if error.code() == Some("route_not_found") => {
+                    std::future::pending().await
+                }
+                Err(_) => {}
+            }
+        }
+
+        sleep(Duration::from_millis(WATCH_MS)).await;
+    }
+}

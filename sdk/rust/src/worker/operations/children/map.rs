@@ -1,0 +1,567 @@
+//! Runs one child task for each of many inputs.
+//!
+//! A map stores records only while the handler waits for more results. Each such wait is one
+//! operation, called a *pull*. The handler can therefore write output and run other operations
+//! between two results.
+
+use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::sync::Arc;
+
+use serde_json::{Value, json};
+
+use super::call::{
+    ChildEnd, build_creation_request, check_input, child_request, is_over, recorded_outcome,
+    warn_about_custom_key,
+};
+use crate::client::tasks::submission::Submission;
+use crate::client::tasks::targets::{Target, TaskRequestView, agent_id, is_did, is_id};
+use crate::error::{Error, Result};
+use crate::json::view;
+use crate::worker::attempt::children::{ChildTask, PendingChild};
+use crate::worker::attempt::handle::Attempt;
+use crate::worker::attempt::outcomes::{CreatedChild, Outcomes};
+use crate::worker::attempt::state::AttemptState;
+use crate::worker::operations::operation::{Listener, Operation};
+use crate::worker::replay::digests::digest;
+use crate::worker::replay::records::{RecordKind, RecordStatus};
+use crate::worker::replay::scope::{OperationIdentity, Wait};
+
+/// The server's default limit on the open children of one task.
+const LIMIT: usize = 1_000;
+/// A pull ends after the result that exceeds this size, so that its records fit into one request.
+const PULL_BYTES: usize = 128 * 1024;
+/// The approximate size of a record without its result.
+const RECORD_BYTES: usize = 600;
+
+/// The result of one child task of a [`Map`].
+#[derive(Debug)]
+#[non_exhaustive]
+pub struct MapResult {
+    /// The index of the child's input.
+    pub index: usize,
+    /// The result or error of the child. If the child returned no result, this is the text that the
+    /// child wrote.
+    pub output: Result<Value>,
+}
+
+/// Runs one child task for each input. [`Self::next`] returns the results in the order in which the
+/// children end.
+#[must_use = "no child is created until `next` is awaited"]
+pub struct Map {
+    attempt: Arc<Attempt>,
+    target: Target,
+    inputs: Result<Vec<Value>>,
+    limit: usize,
+    id: Option<String>,
+    fields: Vec<(String, Value)>,
+    mapping: Option<RunningMap>,
+}
+
+impl Map {
+    pub(crate) fn new(attempt: Arc<Attempt>, target: Target, inputs: Result<Vec<Value>>) -> Self {
+        Self {
+            attempt,
+            target,
+            inputs,
+            limit: LIMIT,
+            id: None,
+            fields: Vec::new(),
+            mapping: None,
+        }
+    }
+
+    /// Sets the maximum number of unfinished child tasks at any time.
+    pub fn limit(self, limit: usize) -> Self {
+        Self { limit, ..self }
+    }
+
+    /// Identifies this map in a replay. By default, a map is identified by its target and inputs.
+    pub fn id(self, id: &str) -> Self {
+        Self {
+            id: Some(id.to_owned()),
+            ..self
+        }
+    }
+
+    /// Sets any field of each child's request, such as `deadline_ms`.
+    pub fn field(mut self, name: &str, value: impl Into<Value>) -> Self {
+        self.fields.push((name.to_owned(), value.into()));
+        self
+    }
+
+    /// Waits for the next child to end. Returns `None` after all children have ended.
+    pub async fn next(&mut self) -> Result<Option<MapResult>> {
+        let mapping = match self.mapping.take() {
+            Some(mapping) => mapping,
+            None => self.start()?,
+        };
+        Box::pin(self.mapping.insert(mapping).next()).await
+    }
+
+    fn start(&self) -> Result<RunningMap> {
+        let Self {
+            attempt,
+            target,
+            id,
+            ..
+        } = self;
+
+        if self.limit == 0 {
+            return Err(Error::fatal(
+                "the `limit` of task.map() must be a number that is 1 or more",
+            ));
+        }
+
+        let inputs = self
+            .inputs
+            .as_ref()
+            .map_err(|error| error.clone().into_fatal())?;
+        let digests: Vec<_> = inputs
+            .iter()
+            .map(|input| digest(json!([target.key(), input])))
+            .collect();
+
+        let name = id
+            .clone()
+            .unwrap_or_else(|| format!("{}:{}", target.key(), digest(json!(digests))));
+        let parent = attempt.scope()?;
+        let key = attempt
+            .state
+            .lock()
+            .replay
+            .next_key(&parent, format!("map:{name}"));
+
+        let field = |name: &str| {
+            self.fields
+                .iter()
+                .rfind(|(field, _)| field == name)
+                .map(|(_, value)| value)
+        };
+
+        let has_variant = id.is_none() && (is_id(&target.name) || is_did(&target.name));
+        let mut variant = None;
+        let mut capability = None;
+        if has_variant {
+            variant = Some(digest(json!([field("capability"), field("agreement_id")])));
+            capability = field("capability")
+                .and_then(Value::as_str)
+                .map(normalized_capability);
+        }
+
+        let mut mapping = RunningMap {
+            variant,
+            capability,
+            listener: Listener::new(attempt, &key),
+            attempt: attempt.clone(),
+            label: id.as_ref().unwrap_or(&target.name).clone(),
+            limit: self.limit,
+            parent,
+            progress: MapProgress {
+                remaining_count: digests.len(),
+                ..MapProgress::default()
+            },
+            digests,
+        };
+
+        for (index, input) in inputs.iter().enumerate() {
+            let has_child = mapping
+                .restore(index)
+                .map_err(|error| attempt.fail_with(error))?;
+            if has_child {
+                continue;
+            }
+
+            let mut submission = Submission::new(attempt.api.clone(), input).to(target);
+            for (name, value) in &self.fields {
+                submission = submission.field(name, value.clone());
+            }
+            warn_about_custom_key(attempt, &submission);
+            let request = child_request(submission.reject_streaming()?)?;
+            mapping.progress.not_started.push_back((index, request));
+        }
+
+        Ok(mapping)
+    }
+}
+
+/// The stage that each input has reached. Inputs are identified by their index.
+#[derive(Default)]
+struct MapProgress {
+    /// The inputs that have no child yet, each with its task request.
+    not_started: VecDeque<(usize, Value)>,
+    /// The inputs whose children are running, by child id.
+    open: HashMap<String, usize>,
+    /// The inputs whose children have ended, but whose results are not recorded yet.
+    ended: Vec<(usize, ChildEnd)>,
+    /// The inputs whose results are recorded, and can be returned to the handler.
+    ready: VecDeque<usize>,
+    /// The inputs whose results an earlier attempt recorded, by the number of the pull and then by
+    /// the record's `order`.
+    recorded: BTreeMap<u32, BTreeMap<Option<u32>, usize>>,
+    /// The number of children that are running or being created.
+    unfinished: usize,
+    /// The number of results that the handler has not received yet.
+    remaining_count: usize,
+    /// The number of pulls that have finished.
+    pulls: u32,
+}
+
+struct RunningMap {
+    attempt: Arc<Attempt>,
+    listener: Listener,
+    parent: String,
+    label: String,
+    limit: usize,
+    digests: Vec<String>,
+    /// The digest of the `capability` and `agreement_id` fields of a map that targets an agent. The
+    /// map's key omits those fields, so its records store this digest to tell such maps apart.
+    variant: Option<String>,
+    capability: Option<String>,
+    progress: MapProgress,
+}
+
+fn normalized_capability(capability: &str) -> String {
+    capability.trim().to_lowercase()
+}
+
+impl RunningMap {
+    fn swapped(&self) -> Error {
+        let label = &self.label;
+        Error::diverged(format!(
+            "the map() calls to {label} started in a different order than in an earlier attempt. To let a \
+             replay tell the calls apart, give each call an id"
+        ))
+    }
+
+    fn key_of(&self, index: usize) -> String {
+        format!("{}/call:{index}#1", self.listener.key)
+    }
+
+    /// Restores an input's progress from its record, and returns whether the input already has a
+    /// child.
+    fn restore(&mut self, index: usize) -> Result<bool> {
+        let key = self.key_of(index);
+        let AttemptState {
+            replay, outcomes, ..
+        } = &mut *self.attempt.state.lock();
+        let Some(record) = replay.reach(&key) else {
+            return Ok(false);
+        };
+
+        check_input(record, &self.digests[index], &self.label)?;
+        if record.state.variant.is_some() && record.state.variant != self.variant {
+            return Err(self.swapped());
+        }
+
+        if is_over(record.status) {
+            self.progress
+                .recorded
+                .entry(record.state.pull)
+                .or_default()
+                .insert(record.order, index);
+        } else if let Some(child) = &record.child
+            && record.status == RecordStatus::Waiting
+        {
+            self.progress.unfinished += 1;
+            self.progress.open.insert(child.clone(), index);
+            outcomes.listen(format!("child:{child}"), &self.listener.key);
+        } else {
+            return Ok(false);
+        }
+
+        Ok(true)
+    }
+
+    async fn next(&mut self) -> Result<Option<MapResult>> {
+        while self.progress.ready.is_empty() && self.progress.remaining_count > 0 {
+            let name = format!("{}/pull", &self.listener.key[self.parent.len() + 1..]);
+            let identity = OperationIdentity::new(RecordKind::Call, name, "", None);
+            let pull = Operation::begin_in(&self.attempt, &self.parent, identity).await?;
+
+            let pulled = if self.progress.recorded.is_empty() {
+                self.run(&pull).await
+            } else {
+                self.replay(&pull).await
+            };
+            pull.end(pulled).await?;
+        }
+
+        let Some(index) = self.progress.ready.pop_front() else {
+            return Ok(None);
+        };
+
+        self.progress.remaining_count -= 1;
+        let output = self
+            .attempt
+            .state
+            .lock()
+            .replay
+            .records
+            .get(&self.key_of(index))
+            .map(recorded_outcome);
+        Ok(output.map(|output| MapResult { index, output }))
+    }
+
+    /// Replays one pull of an earlier attempt, with the same results in the same order.
+    async fn replay(&mut self, pull: &Operation) -> Result {
+        self.progress.pulls += 1;
+        let mut unwritten = Vec::new();
+        let recorded = self
+            .progress
+            .recorded
+            .remove(&self.progress.pulls)
+            .unwrap_or_default();
+        for (order, index) in recorded {
+            let key = self.key_of(index);
+            let replay = &mut self.attempt.state.lock().replay;
+            let written = replay
+                .records
+                .get(&key)
+                .map(|record| (record.output.clone(), record.marks.is_some()));
+            match written.unwrap_or_default() {
+                (output, true) => replay.scope_mut(&pull.key).final_parts.extend(output),
+                (output, false) => {
+                    replay.scope_mut(&pull.key).buffered.extend(output);
+                    unwritten.push(key.clone());
+                }
+            }
+
+            replay.set_order(&pull.key, order);
+            if let Some((race_operation, record)) = replay
+                .races
+                .get_mut(&pull.key)
+                .zip(replay.records.get(&key))
+            {
+                race_operation.restore(record);
+            }
+
+            self.progress.ready.push_back(index);
+        }
+
+        if unwritten.is_empty() {
+            Ok(())
+        } else {
+            pull.commit(|_| unwritten).await
+        }
+    }
+
+    /// Runs a new pull, which ends when at least one child has ended.
+    async fn run(&mut self, pull: &Operation) -> Result {
+        self.attempt
+            .state
+            .lock()
+            .replay
+            .scope_mut(&pull.key)
+            .is_restored = !self.progress.open.is_empty();
+
+        self.resolve_provider().await?;
+        while self.progress.ended.is_empty() {
+            self.create_more();
+            let activity = self
+                .listener
+                .until(|inbox| inbox.has_items().then_some(!inbox.created.is_empty()));
+            let has_created = pull
+                .wait(Wait::Children(self.listener.key.clone()), activity)
+                .await?;
+            if has_created {
+                let mut refusal = None;
+                pull.commit(|state| self.record_created(state, pull, &mut refusal))
+                    .await?;
+                if let Some(error) = refusal {
+                    return Err(error);
+                }
+            }
+
+            self.read_ends(pull).await?;
+        }
+
+        self.create_more();
+        pull.commit(|state| self.record_ended(state, pull)).await
+    }
+
+    /// Resolves the target's DID once, for all children that are still to be created.
+    async fn resolve_provider(&mut self) -> Result {
+        let not_started = &mut self.progress.not_started;
+        let provider = not_started
+            .front()
+            .map(|(_, task)| view::<TaskRequestView<'_>>(task).provider_agent_id);
+        if let Some(did) = provider.filter(|name| is_did(name)) {
+            let id = agent_id(&self.attempt.api, did).await?;
+            for (_, task) in not_started {
+                task["provider_agent_id"] = json!(id);
+            }
+        }
+
+        Ok(())
+    }
+
+    fn create_more(&mut self) {
+        while self.progress.unfinished < self.limit
+            && let Some((index, task)) = self.progress.not_started.pop_front()
+        {
+            self.progress.unfinished += 1;
+            let key = self.key_of(index);
+            let listener = self.listener.key.clone();
+            self.attempt.change(|state| {
+                let request = build_creation_request(task, &key, state.replay.records.get(&key));
+                state.children.queue.push_back(PendingChild {
+                    request,
+                    listener,
+                    index,
+                });
+            });
+        }
+    }
+
+    /// Records the newly created children, and returns the keys of their records. The first error
+    /// is stored in `refusal`.
+    fn record_created(
+        &mut self,
+        state: &mut AttemptState,
+        pull: &Operation,
+        refusal: &mut Option<Error>,
+    ) -> Vec<String> {
+        let inbox = state.outcomes.inboxes.get_mut(&self.listener.key);
+        let mut written = Vec::new();
+        for CreatedChild { index, child } in inbox
+            .map(|inbox| std::mem::take(&mut inbox.created))
+            .unwrap_or_default()
+        {
+            let Ok(child) = child.map_err(|error| refusal.get_or_insert(error)) else {
+                continue;
+            };
+
+            // A lost attempt may have created a child under this key for a different map.
+            if self
+                .capability
+                .as_ref()
+                .is_some_and(|own| *own != normalized_capability(&child.capability))
+            {
+                *refusal = Some(self.swapped());
+                continue;
+            }
+
+            let key = self.key_of(index);
+            let id = &child.id;
+            let now = state.replay.now();
+            let tries = state
+                .replay
+                .records
+                .get(&key)
+                .map_or(1, |record| record.tries + 1);
+
+            let record = state.replay.put(&self.parent, &key);
+            record.state.variant.clone_from(&self.variant);
+            record.kind = RecordKind::Call;
+            record.name = format!("{}[{index}]", self.label);
+            record.digest = Some(self.digests[index].clone());
+            record.status = RecordStatus::Waiting;
+            record.child = Some(id.to_owned());
+            record.tries = tries;
+            record.started_ms = now;
+            state
+                .replay
+                .scope_mut(&pull.key)
+                .buffered
+                .push(child.part().into());
+
+            state
+                .outcomes
+                .listen(format!("child:{id}"), &self.listener.key);
+            self.progress.open.insert(id.to_owned(), index);
+            written.push(key);
+        }
+
+        written
+    }
+
+    /// Sorts the ended children by the times at which they ended, and returns the outcome name of
+    /// the first child.
+    fn sort_ends(&self) -> Option<String> {
+        let Outcomes { inboxes, times, .. } = &mut self.attempt.state.lock().outcomes;
+        let name_of = |child: &ChildTask| format!("child:{}", child.id);
+        let ended = &mut inboxes.get_mut(&self.listener.key)?.ended;
+        ended
+            .make_contiguous()
+            .sort_by_cached_key(|child| times.get(&name_of(child)).copied());
+        ended.front().map(name_of)
+    }
+
+    /// Reads the results of the ended children. A child leaves the inbox only after its result has
+    /// been read, so that dropping `next` loses no result.
+    async fn read_ends(&mut self, pull: &Operation) -> Result {
+        let is_in_race = self
+            .attempt
+            .state
+            .lock()
+            .replay
+            .races
+            .get(&pull.key)
+            .is_some();
+        if is_in_race {
+            let Some(first) = self.sort_ends() else {
+                return Ok(());
+            };
+            pull.await_outcome_order(&first).await?;
+        }
+
+        // In a race, a pull takes only one child, because another branch may come between any two
+        // children.
+        let bytes_max = if is_in_race { 1 } else { PULL_BYTES };
+        let mut bytes = 0;
+        while bytes < bytes_max
+            && let Some(child) = self
+                .listener
+                .until(|inbox| Some(inbox.ended.front().cloned()))
+                .await?
+        {
+            let index = self
+                .progress
+                .open
+                .get(&child.id)
+                .copied()
+                .unwrap_or_default();
+
+            let end = ChildEnd::read(&self.attempt, child, None).await?;
+            self.listener
+                .until(|inbox| Some(inbox.ended.pop_front()))
+                .await?;
+
+            let (Ok(value) | Err(value)) = &end.outcome;
+            bytes += RECORD_BYTES + value.to_string().len();
+            self.progress.open.remove(&end.child_id);
+            self.progress.unfinished -= 1;
+            self.progress.ended.push((index, end));
+        }
+
+        Ok(())
+    }
+
+    fn record_ended(
+        &mut self,
+        AttemptState { replay, .. }: &mut AttemptState,
+        pull: &Operation,
+    ) -> Vec<String> {
+        self.progress.pulls += 1;
+        let mut written = Vec::new();
+        for (index, end) in std::mem::take(&mut self.progress.ended) {
+            let key = self.key_of(index);
+            replay
+                .scope_mut(&pull.key)
+                .buffered
+                .push(end.part.clone().into());
+            let at = replay.races.finish(&pull.key, replay.now());
+            let record = replay.put(&self.parent, &key);
+            record.state.at = at;
+            record.output = vec![end.part.clone().into()];
+            record.state.pull = self.progress.pulls;
+            record.ended_ms = None;
+            end.fill(record);
+            replay.end(&pull.key, &key);
+            self.progress.ready.push_back(index);
+            written.push(key);
+        }
+
+        written
+    }
+}

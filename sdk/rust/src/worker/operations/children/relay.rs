@@ -1,0 +1,261 @@
+//! Copies a child's output into its parent's stream exactly once, for a streamed call.
+//!
+//! Output is *final* once a later attempt can no longer discard it. It becomes final in the parent
+//! only when it is final in the child, and the call's record stores how far that is. A new attempt
+//! of the parent discards the rest, and reads the child's stream again.
+
+use std::time::Duration;
+
+use futures_util::{StreamExt, stream};
+use tokio::time::timeout;
+
+use super::creation::fetch_child;
+use super::relayed_parts::{RelayedItem, RelayedParts};
+use crate::client::transport::api::EventStream;
+use crate::error::Result;
+use crate::json::view;
+use crate::parts::StreamEventData;
+use crate::sse::Event;
+use crate::worker::operations::operation::{Listener, Operation};
+use crate::worker::replay::outbox::append_parts;
+use crate::worker::replay::records::{Record, RecordState, RecordStatus};
+use crate::worker::replay::scope::Wait;
+
+/// After this long without output, the parent checks whether its child is running. A child that is
+/// not running may need the parent's worker slot.
+const FIRST_SILENCE: Duration = Duration::from_secs(1);
+const SILENCE: Duration = Duration::from_secs(5);
+/// How long a deadlocked parent is parked, so that its child can take its slot.
+const YIELD_MS: u64 = 1_000;
+
+struct Relay<'a> {
+    operation: &'a Operation,
+    listener: &'a Listener,
+    child: &'a str,
+    parts: RelayedParts,
+    /// The child's sequence number up to which its output is final in the parent's stream.
+    relayed: u64,
+    relayed_text: Option<(usize, String)>,
+    silence: Duration,
+    is_running: bool,
+    has_outcome: bool,
+}
+
+/// Relays the child's output. Returns when the call's scope has all of that output, and the
+/// listener has the child's result.
+pub async fn relay(operation: &Operation, listener: &Listener, child: &str) -> Result {
+    let attempt = &operation.attempt;
+    // A record that a retry inherited describes the original task's stream, so it is ignored.
+    let own = |record: &Record| (record.attempt > 0).then(|| record.state.clone());
+    let RecordState {
+        relayed,
+        relayed_text,
+        restart,
+        ..
+    } = operation.read(own).flatten().unwrap_or_default();
+    let parts = RelayedParts::new(child, relayed.max(restart));
+    let mut relay = Relay {
+        operation,
+        listener,
+        child,
+        parts,
+        relayed,
+        relayed_text,
+        silence: FIRST_SILENCE,
+        is_running: true,
+        has_outcome: false,
+    };
+
+    let Err(error) = relay.run().await else {
+        return Ok(());
+    };
+
+    // The attempt ends in either case, because a handler that caught the error would continue with
+    // a gap in its output.
+    let is_final = attempt.check_running().is_ok() && !error.is_retryable();
+    let error = if is_final {
+        attempt.fail_with(error)
+    } else {
+        attempt.park_for(0)
+    };
+    tokio::task::yield_now().await;
+    Err(error)
+}
+
+impl Drop for Relay<'_> {
+    /// Records the relayed output if the handler drops the call, for example in a timeout.
+    /// Otherwise, the handler's next commit would make that output final without a record of it.
+    fn drop(&mut self) {
+        let Operation { attempt, key, .. } = self.operation;
+        attempt.change(|state| {
+            let replay = &mut state.replay;
+            if attempt.check_running().is_ok()
+                && !replay.scope(key).unfinished.is_empty()
+                && replay.may_commit(key)
+            {
+                let stored = &mut replay.record(key, RecordStatus::Waiting).state;
+                stored.relayed = self.parts.taken_to;
+                stored.relayed_text = Some(self.parts.taken_text());
+                replay.commit(key, std::slice::from_ref(key));
+                state.wake_next();
+            }
+        });
+    }
+}
+
+impl Relay<'_> {
+    async fn run(&mut self) -> Result {
+        let Operation { attempt, key, .. } = self.operation;
+        // Wrapping the reader in a stream preserves an unfinished read, so that `select!` does not
+        // close the connection.
+        let events = EventStream::new(attempt.api.clone(), self.child, 0);
+        let mut events = stream::unfold(events, async |mut events| {
+            Some((events.next().await, events))
+        })
+        .boxed();
+
+        // The call counts as waiting even while it occupies the slot, so that other branches of a
+        // race can win.
+        attempt
+            .change(|state| state.replay.scope_mut(key).wait = Some(Wait::Children(key.clone())));
+        while !(self.parts.has_ended && self.has_outcome) {
+            tokio::select! {
+                Some(event) = events.next(), if !self.parts.has_ended => {
+                    self.read(event?).await?;
+                    self.silence = FIRST_SILENCE;
+                    self.is_running = true;
+                }
+                watched = self.watch_child(), if !self.has_outcome => watched?,
+            }
+
+            attempt.check_running()?;
+            if let Some(restart) = self.parts.restart {
+                attempt.change(|state| {
+                    let stored = &mut state.replay.record(key, RecordStatus::Waiting).state;
+                    stored.relayed = self.relayed;
+                    stored.restart = restart;
+                    stored.relayed_text.clone_from(&self.relayed_text);
+                });
+                return Err(attempt.park_for(0));
+            }
+
+            if !self.is_running && self.is_deadlocked() {
+                return Err(attempt.park_for(YIELD_MS));
+            }
+
+            self.write().await?;
+            self.keep_slot(
+                self.has_outcome
+                    || self.parts.has_ended
+                    || (self.is_running && self.sends_at_once()),
+            );
+        }
+
+        Ok(())
+    }
+
+    async fn read(&mut self, event: Event) -> Result {
+        if event.name == "stream.joined" && view::<StreamEventData<'_>>(&event.data).truncated {
+            let history = self.operation.attempt.api.turn(self.child).await?;
+            return self
+                .parts
+                .finish_from(&history, self.relayed, self.relayed_text.clone());
+        }
+        self.parts.read(&event, self.relayed)
+    }
+
+    /// Returns when the child has ended, or after a period without output, when the child's status
+    /// has been fetched.
+    async fn watch_child(&mut self) -> Result {
+        let attempt = &self.operation.attempt;
+        if let Ok(ended) = timeout(
+            self.silence,
+            self.listener.until(|inbox| inbox.ended.front().map(drop)),
+        )
+        .await
+        {
+            self.has_outcome = true;
+            return ended;
+        }
+
+        let child = fetch_child(attempt, self.child).await?;
+        self.silence = SILENCE;
+
+        // A child that was addressed to a specific agent stays `in_progress` while it waits,
+        // possibly for a rule that counts this task.
+        self.is_running = child.status == "in_progress" && child.waiting_for.is_empty();
+        if child.has_ended() {
+            attempt.change(|state| state.child_ended(&child));
+            self.has_outcome = true;
+        }
+        Ok(())
+    }
+
+    /// Whether another branch waits for this call's output to become final, while the child waits
+    /// for this task's slot.
+    fn is_deadlocked(&self) -> bool {
+        let state = self.operation.attempt.state.lock();
+        let has_unfinished = !state
+            .replay
+            .scope(&self.operation.key)
+            .unfinished
+            .is_empty();
+        has_unfinished && !state.blocked.is_empty() && state.blocks_child()
+    }
+
+    fn sends_at_once(&self) -> bool {
+        self.operation
+            .attempt
+            .state
+            .lock()
+            .replay
+            .sends_at_once(&self.operation.key)
+    }
+
+    /// Sets whether the call counts as active work, which prevents the task from being parked.
+    fn keep_slot(&self, keeps: bool) {
+        let Operation { attempt, key, .. } = self.operation;
+        attempt.change(|state| {
+            let working = &mut state.replay.working;
+            state.progress += u64::from(if keeps {
+                working.insert(key.clone())
+            } else {
+                working.remove(key)
+            });
+        });
+    }
+
+    /// Writes the available parts. While parallel branches run, parts stay in the buffer until the
+    /// child's stream ends, so that a restart can still discard them.
+    async fn write(&mut self) -> Result {
+        let Operation { attempt, key, .. } = self.operation;
+        while (self.parts.has_ended || self.sends_at_once())
+            && let Some((seq, item)) = self.parts.take()
+        {
+            self.keep_slot(true);
+            match item {
+                RelayedItem::Part(part) if seq <= self.relayed => {
+                    append_parts(
+                        &mut attempt.state.lock().replay.scope_mut(key).final_parts,
+                        [part.into()],
+                    );
+                }
+                RelayedItem::Part(part) => attempt.write_in(key, part.into()).await?,
+                RelayedItem::Step
+                    if attempt.state.lock().replay.scope(key).unfinished.is_empty() => {}
+                RelayedItem::Step => {
+                    let text = Some(self.parts.taken_text());
+                    let store = |Record { state, .. }: &mut Record| {
+                        state.relayed = seq;
+                        state.relayed_text.clone_from(&text);
+                    };
+                    self.operation.commit_wait(None, store).await?;
+                    self.relayed = seq;
+                    self.relayed_text = text;
+                }
+            }
+        }
+
+        Ok(())
+    }
+}

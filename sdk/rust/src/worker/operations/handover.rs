@@ -1,0 +1,110 @@
+//! Hands a draining worker's tasks over to another worker between two steps, so that a deploy does
+//! not interrupt a step.
+
+use std::future::pending;
+
+use super::operation::Operation;
+use crate::error::Result;
+use crate::worker::attempt::handle::CURRENT_SCOPE;
+use crate::worker::replay::engine::Replay;
+use crate::worker::replay::records::{ROOT, RecordKind};
+use crate::worker::replay::scope::{Scope, Wait};
+
+/// Call this before a step or a race starts new work. If the work should be left to the next
+/// worker, this waits until the attempt ends.
+pub async fn pause_if_draining(operation: &Operation) -> Result {
+    let Operation { attempt, key, .. } = operation;
+    let is_spawned = CURRENT_SCOPE.try_with(|_| ()).is_err();
+    if !attempt.drain.is_cancelled() || !may_pause(&attempt.state.lock().replay, key, is_spawned) {
+        return Ok(());
+    }
+    Box::pin(operation.wait(Wait::Handover, attempt.unless_ended(pending()))).await
+}
+
+fn may_pause(replay: &Replay, key: &str, is_spawned: bool) -> bool {
+    let path = &replay.scope(key).path;
+    let enclosing = || path.iter().filter(|outer| *outer != key && *outer != ROOT);
+    let is_inside = |kind| enclosing().any(|outer| replay.scope(outer).identity.kind == kind);
+
+    // The handover must wait for any other running step. Meanwhile, a paused branch could lose a
+    // race that it would have won, and the running step may itself be waiting for this spawned
+    // task.
+    let cannot_wait = (is_inside(RecordKind::Race) || is_spawned)
+        && replay
+            .scopes()
+            .any(|scope| is_running_step(scope) && scope.path != *path);
+
+    // If a replay would fail, the task's only chance is to finish on this worker.
+    let cannot_replay = !is_requested(replay)
+        && replay
+            .scopes()
+            .flat_map(|scope| scope.matchers.values())
+            .any(|steps| steps.is_ambiguous);
+    !(is_inside(RecordKind::Step) || cannot_wait || cannot_replay)
+}
+
+fn is_running_step(scope: &Scope) -> bool {
+    scope.identity.kind == RecordKind::Step && !scope.is_root() && scope.wait.is_none()
+}
+
+/// Returns whether an operation is paused for the next worker.
+pub fn is_requested(replay: &Replay) -> bool {
+    replay
+        .scopes()
+        .any(|scope| matches!(scope.wait, Some(Wait::Handover)))
+}
+
+/// Returns whether an operation is paused for the next worker, and all running steps have finished.
+pub fn is_due(replay: &Replay) -> bool {
+    is_requested(replay) && !replay.scopes().any(is_running_step)
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::Value;
+
+    use super::*;
+    use crate::worker::replay::scope::{MatchBy, OperationIdentity};
+
+    fn first_attempt() -> Replay {
+        Replay::new(Vec::new(), &Value::Null, 1, || 0)
+    }
+
+    fn enter(replay: &mut Replay, parent: &str, kind: RecordKind, name: &str) -> String {
+        let identity = OperationIdentity::new(kind, name.into(), name, None);
+        replay
+            .enter(
+                parent,
+                OperationIdentity {
+                    match_by: MatchBy::Step,
+                    ..identity
+                },
+                false,
+            )
+            .unwrap()
+    }
+
+    #[test]
+    fn a_branch_of_a_race_is_held_only_if_the_handover_can_follow_at_once() {
+        let replay = &mut first_attempt();
+        let race = enter(replay, ROOT, RecordKind::Race, "race");
+        let [own, rival] = ["a", "b"].map(|name| {
+            let branch = enter(replay, &race, RecordKind::Branch, name);
+            enter(replay, &branch, RecordKind::Step, name)
+        });
+        assert!(!may_pause(replay, &own, false));
+        replay.leave(&rival);
+        assert!(may_pause(replay, &own, false));
+        replay.set_wait(&own, Some(Wait::Handover));
+        assert!(is_due(replay));
+    }
+
+    #[test]
+    fn a_task_whose_steps_a_replay_cannot_tell_apart_is_not_handed_over() {
+        let replay = &mut first_attempt();
+        let first = enter(replay, ROOT, RecordKind::Step, "tool");
+        assert!(may_pause(replay, &first, false));
+        let second = enter(replay, ROOT, RecordKind::Step, "tool");
+        assert!(!may_pause(replay, &second, false));
+    }
+}

@@ -1,0 +1,316 @@
+//! The lifecycle that all operations share. An operation is a step, question, call, sleep or race
+//! whose outcome is stored in a step record, so that a replay can reuse it. To *commit* is to store
+//! records together with a `step` part, after which the output so far is *final*: a later attempt
+//! can no longer discard it.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::FutureExt;
+use serde_json::Value;
+use tokio::time::timeout;
+
+use super::race_order::{RaceAction, await_race_order};
+use crate::error::Result;
+use crate::worker::attempt::handle::{ABANDONED, Attempt, CURRENT_SCOPE};
+use crate::worker::attempt::outcomes::Inbox;
+use crate::worker::attempt::state::AttemptState;
+use crate::worker::replay::engine::Replay;
+use crate::worker::replay::records::{Record, RecordStatus};
+use crate::worker::replay::scope::{OperationIdentity, Wait};
+
+/// The maximum wait for parallel branches. It is bounded, because the handler may not poll one
+/// branch until another has ended.
+const OTHER_BRANCHES_WITHIN: Duration = Duration::from_secs(10);
+
+/// An operation in progress. Dropping it ends the operation.
+pub struct Operation {
+    pub attempt: Arc<Attempt>,
+    pub key: String,
+    /// The status that an earlier attempt recorded for the operation.
+    pub earlier: Option<RecordStatus>,
+}
+
+impl Operation {
+    pub async fn begin(attempt: &Arc<Attempt>, identity: OperationIdentity) -> Result<Self> {
+        Self::begin_in(attempt, &attempt.scope()?, identity).await
+    }
+
+    pub async fn begin_in(
+        attempt: &Arc<Attempt>,
+        parent: &str,
+        identity: OperationIdentity,
+    ) -> Result<Self> {
+        attempt.check_running()?;
+        // Operations in spawned Tokio tasks and threads can begin in any order, so they never count
+        // as anchored to the previous operation.
+        let is_in_handler =
+            CURRENT_SCOPE.try_with(|_| ()).is_ok() && ABANDONED.try_with(|_| ()).is_err();
+        let entered = attempt.change(|state| {
+            let is_anchored = is_in_handler && state.anchored_polls > 0;
+            let key = state.replay.enter(parent, identity, is_anchored)?;
+            state.anchor();
+            let earlier = state.replay.records.get(&key).map(|record| record.status);
+            Ok((earlier, key))
+        });
+
+        let (earlier, key) = entered.map_err(|error| attempt.fail_with(error))?;
+        let operation = Self {
+            attempt: attempt.clone(),
+            key,
+            earlier,
+        };
+
+        // Yield, so that branches that start together have all begun before one of them writes or
+        // ends.
+        tokio::task::yield_now().await;
+        Ok(operation)
+    }
+
+    pub fn is_finished(&self) -> bool {
+        self.earlier.is_some_and(RecordStatus::is_finished)
+    }
+
+    pub fn read<T>(&self, read: impl FnOnce(&Record) -> T) -> Option<T> {
+        self.attempt
+            .state
+            .lock()
+            .replay
+            .records
+            .get(&self.key)
+            .map(read)
+    }
+
+    pub fn value(&self) -> Result<Value> {
+        self.attempt.state.lock().replay.value(&self.key)
+    }
+
+    /// Calls `write`, which changes records and returns their keys. Returns when those records are
+    /// stored with a `step` part, which makes the output so far final.
+    pub async fn commit(&self, write: impl FnOnce(&mut AttemptState) -> Vec<String>) -> Result {
+        let Self { attempt, key, .. } = self;
+        let mut write = Some(write);
+        let try_commit = |state: &mut AttemptState| {
+            let mut number = None;
+            if state.replay.may_commit(key)
+                && let Some(write) = write.take()
+            {
+                let written = write(state);
+                number = Some(state.replay.commit(key, &written));
+            }
+
+            if number.is_none() {
+                state.blocked.insert(key.clone());
+                // Give up this operation's position in the order of ends, because the branch that
+                // blocks it may have to end an operation first.
+                state.replay.set_order(key, None);
+            }
+
+            state.wake_next();
+            number
+        };
+        self.stored(attempt.until_woken(key, try_commit).await?)
+            .await
+    }
+
+    /// Commits that the operation has begun to wait.
+    pub async fn commit_wait(&self, part: Option<Value>, fill: impl FnOnce(&mut Record)) -> Result {
+        self.commit_own(part, |replay| {
+            fill(replay.record(&self.key, RecordStatus::Waiting))
+        })
+        .await
+    }
+
+    pub async fn commit_end(
+        &self,
+        part: Option<Value>,
+        outcome: impl FnOnce(&mut Record),
+    ) -> Result {
+        self.commit_own(part, |replay| replay.finish(&self.key, outcome))
+            .await
+    }
+
+    async fn commit_own(&self, part: Option<Value>, write: impl FnOnce(&mut Replay)) -> Result {
+        let write = |state: &mut AttemptState| {
+            state
+                .replay
+                .scope_mut(&self.key)
+                .buffered
+                .extend(part.map(Into::into));
+            write(&mut state.replay);
+            vec![self.key.clone()]
+        };
+        self.commit(write).await
+    }
+
+    /// Writes the output of an operation that an earlier attempt or task finished, if this task's
+    /// stream does not have that output yet.
+    pub async fn replay_output(&self) -> Result {
+        let attempt = &self.attempt;
+        if let Some(name) = self
+            .read(|record| {
+                (record.state.output_omitted && record.attempt == 0).then(|| record.name.clone())
+            })
+            .flatten()
+        {
+            (attempt.log)(&format!(
+                "task {}: step '{name}' streamed too much text to store, so this retry cannot stream that \
+                 text again. The step's return value is not affected",
+                attempt.id()
+            ));
+        }
+
+        if attempt.change(|state| state.replay.restore_output(&self.key))? {
+            self.commit_own(None, |_| {}).await
+        } else {
+            Ok(())
+        }
+    }
+
+    /// Stores the pending records, without making any output final.
+    pub async fn save(&self) -> Result {
+        let save = |state: &mut AttemptState| {
+            state.wake_next();
+            state.replay.save()
+        };
+        self.stored(self.attempt.change(save)).await
+    }
+
+    /// Returns once the commit with this number is stored.
+    pub async fn stored(&self, number: u64) -> Result {
+        self.attempt
+            .change(|state| state.committing.push_back((number, self.key.clone())));
+        self.attempt
+            .until_woken(&self.key, |state| {
+                (state.replay.outbox.stored_commits >= number).then_some(())
+            })
+            .await
+    }
+
+    /// Awaits `end`, with the operation marked as waiting. The task may be parked during that time.
+    pub async fn wait<T>(&self, wait: Wait, end: impl Future<Output = Result<T>>) -> Result<T> {
+        self.attempt.wait_in(&self.key, wait, end).await
+    }
+
+    /// In a race, waits until the operation may take the named outcome. Returns at once outside a
+    /// race.
+    pub async fn await_outcome_order(&self, name: &str) -> Result {
+        let stored = self.attempt.state.lock().outcomes.times.get(name).copied();
+        await_race_order(
+            &self.attempt,
+            &self.key,
+            RaceAction::Outcome { stored, number: 0 },
+        )
+        .await
+    }
+
+    /// Ends the operation. This waits until the operations that precede it in the recorded order
+    /// have ended.
+    pub async fn end<T>(self, outcome: Result<T>) -> Result<T> {
+        let Self { attempt, key, .. } = &self;
+        attempt.check_running()?;
+        if outcome.is_err() && !self.is_finished() {
+            self.await_other_branches().await;
+        }
+
+        let may_leave =
+            || attempt.until_woken(key, |state| state.replay.may_leave(key).then_some(()));
+        if may_leave().now_or_never().is_none() {
+            timeout(OTHER_BRANCHES_WITHIN, may_leave())
+                .await
+                .unwrap_or(Ok(()))?;
+        }
+        outcome
+    }
+
+    /// Delays an error until the running steps of parallel branches have finished. `try_join!`
+    /// would drop those steps at the first error, and the next try would repeat them.
+    async fn await_other_branches(&self) {
+        let Self { attempt, key, .. } = self;
+        let has_order = attempt.change(|state| {
+            let has_order = state.replay.scope(key).order.is_some();
+            state.failing.insert(key.clone());
+            state.replay.set_order(key, None);
+            state.wake_next();
+            has_order
+        });
+
+        let are_done = attempt.until(
+            |AttemptState {
+                 replay, failing, ..
+             }| {
+                // Do not wait for the other branches of a race. The race drops them anyway, and
+                // they may be waiting for this operation.
+                let rivals = replay.races.rivals(key);
+                let is_ignored = |other: &String| {
+                    replay.races.get(other).is_some_and(|other| other.is_held)
+                        || rivals.iter().any(|(rival, _)| rival == other)
+                };
+                replay
+                    .working
+                    .difference(failing)
+                    .all(is_ignored)
+                    .then_some(())
+            },
+        );
+
+        // After the time limit, the error is passed on anyway.
+        let _ = timeout(OTHER_BRANCHES_WITHIN, are_done).await;
+        if has_order {
+            attempt.state.lock().replay.end(key, key);
+        }
+    }
+}
+
+impl Drop for Operation {
+    fn drop(&mut self) {
+        self.attempt.change(|state| {
+            state.replay.leave(&self.key);
+            state.wakers.remove(&self.key);
+            state.blocked.remove(&self.key);
+            state.failing.remove(&self.key);
+            state.anchor();
+            state.wake_next();
+        });
+    }
+}
+
+/// Registers an inbox for answers and child tasks, and removes the inbox on drop.
+pub struct Listener {
+    attempt: Arc<Attempt>,
+    pub key: String,
+}
+
+impl Listener {
+    pub fn new(attempt: &Arc<Attempt>, key: &str) -> Self {
+        attempt
+            .state
+            .lock()
+            .outcomes
+            .inboxes
+            .insert(key.to_owned(), Inbox::default());
+        Self {
+            attempt: attempt.clone(),
+            key: key.to_owned(),
+        }
+    }
+
+    /// Waits for `take` to find something in the inbox.
+    pub async fn until<T>(&self, mut take: impl FnMut(&mut Inbox) -> Option<T>) -> Result<T> {
+        self.attempt
+            .until_woken(&self.key, |state| {
+                state
+                    .outcomes
+                    .inboxes
+                    .get_mut(&self.key)
+                    .and_then(&mut take)
+            })
+            .await
+    }
+}
+
+impl Drop for Listener {
+    fn drop(&mut self) {
+        self.attempt.state.lock().outcomes.inboxes.remove(&self.key);
+    }
+}

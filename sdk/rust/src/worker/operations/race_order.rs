@@ -1,0 +1,270 @@
+//! Delays an operation in a race until none of its rivals, the operations in the other branches,
+//! can have come first. `replay::race_clocks` has the rules, and this module does the waiting and
+//! the requests.
+
+use std::time::Duration;
+
+use tokio::time::timeout;
+
+use crate::error::Result;
+use crate::worker::attempt::handle::Attempt;
+use crate::worker::attempt::outcomes::Inbox;
+use crate::worker::attempt::state::AttemptState;
+use crate::worker::attempt::stop_reason::StopReason;
+use crate::worker::replay::race_clocks::RacePosition;
+use crate::worker::replay::records::{Record, RecordKind, RecordStatus};
+use crate::worker::replay::scope::Wait;
+
+/// A handler may keep a future without polling it. After this long, such a future no longer delays
+/// other operations.
+pub const UNPOLLED_MS_MAX: u64 = 10_000;
+
+/// The action that an operation in a race is about to perform.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum RaceAction {
+    /// The operation takes the outcome of its wait. `stored` is `None` if the server did not report
+    /// when it stored the outcome.
+    Outcome { stored: Option<u64>, number: u64 },
+    /// The operation's sleep, timeout or backoff ends at this time.
+    Timer(u64),
+    /// A step calls its function.
+    Step,
+    /// A branch wins.
+    Branch,
+}
+
+/// Returns the time from which a new sleep or timeout counts.
+pub fn timer_start(attempt: &Attempt, key: &str) -> u64 {
+    let replay = &attempt.state.lock().replay;
+    let now = attempt.now_ms();
+    match replay.races.get(key) {
+        Some(operation) if !replay.scope(key).is_restored => operation.timer_start(now),
+        _ => now,
+    }
+}
+
+/// Waits until an operation may perform `action`. Returns at once outside a race.
+pub async fn await_race_order(attempt: &Attempt, key: &str, action: RaceAction) -> Result {
+    let Some(end) = begin_hold(&mut attempt.state.lock(), key, action) else {
+        return Ok(());
+    };
+
+    // Wake the rivals, which may have been waiting for this operation's position.
+    attempt.change(|_| ());
+    attempt
+        .unless_ended(Box::pin(wait_for_rivals(attempt, key, end, action)))
+        .await??;
+    attempt.change(|state| {
+        let operations = &mut state.replay.races;
+        let Some(operation) = operations.get_mut(key) else {
+            return;
+        };
+        operation.is_held = false;
+        if action != RaceAction::Branch && operation.kind == RecordKind::Step {
+            operations.resume(key, attempt.now_ms(), action != RaceAction::Step);
+        }
+    });
+    Ok(())
+}
+
+/// Marks the operation as waiting for its rivals, and returns its position. Returns `None` outside
+/// a race.
+fn begin_hold(
+    AttemptState { replay, .. }: &mut AttemptState,
+    key: &str,
+    action: RaceAction,
+) -> Option<RacePosition> {
+    let now = replay.now();
+    let started_ms = replay.scope(key).started_ms;
+    let Some(operation) = replay.races.get_mut(key) else {
+        if let RaceAction::Outcome {
+            stored: Some(stored),
+            ..
+        }
+        | RaceAction::Timer(stored) = action
+        {
+            let scope = replay.scope_mut(key);
+            scope.stored_end =
+                (scope.is_restored && scope.identity.kind != RecordKind::Step).then_some(stored);
+        }
+
+        return None;
+    };
+
+    let end = match action {
+        RaceAction::Outcome { stored, number } => {
+            operation.wait_end_position(stored.unwrap_or(now), number)
+        }
+        RaceAction::Timer(until) => operation.wait_end_position(until, 0),
+        RaceAction::Step | RaceAction::Branch => operation.position(now),
+    };
+    operation.hold(
+        end,
+        matches!(action, RaceAction::Timer(_)).then_some(started_ms),
+    );
+    Some(end)
+}
+
+async fn wait_for_rivals(
+    attempt: &Attempt,
+    key: &str,
+    end: RacePosition,
+    action: RaceAction,
+) -> Result {
+    let known_until = end.time.min(attempt.now_ms());
+    let mut unpolled_since = None;
+    loop {
+        let changed = attempt.next_change();
+        let now = attempt.now_ms();
+        let skips_unpolled = unpolled_since.is_some_and(|since| now >= since + UNPOLLED_MS_MAX);
+        let delay = delay(&mut attempt.state.lock(), key, action, skips_unpolled);
+        match delay {
+            Some(Delay { ms, is_unpolled }) => {
+                unpolled_since = if is_unpolled || skips_unpolled {
+                    unpolled_since.or(Some(now))
+                } else {
+                    None
+                };
+                let _ = timeout(Duration::from_millis(ms.min(UNPOLLED_MS_MAX)), changed).await;
+            }
+            // Steps do not ask the server, because a request before every step would be too slow.
+            // Only the end of a wait or of a branch decides the race.
+            None if action == RaceAction::Step
+                || stale_rivals(&mut attempt.state.lock(), key, known_until).is_empty() =>
+            {
+                return Ok(());
+            }
+            None => check_rivals(attempt, key, known_until).await?,
+        }
+    }
+}
+
+struct Delay {
+    ms: u64,
+    /// Whether the rival could continue as soon as it is polled.
+    is_unpolled: bool,
+}
+
+fn delay(
+    state: &mut AttemptState,
+    key: &str,
+    action: RaceAction,
+    skips_unpolled: bool,
+) -> Option<Delay> {
+    let replay = &state.replay;
+    let held = replay.races.get(key)?;
+    let (rival, delay) = replay
+        .races
+        .rivals(key)
+        .into_iter()
+        .find_map(|(key, rival)| {
+            // The rival cannot begin its wait until a step outside the race has stopped writing,
+            // which may take long.
+            let is_blocked =
+                action == RaceAction::Step && rival.end.is_none() && state.blocked.contains(key);
+            let is_ready = may_be_over(state, key);
+            let is_unpolled = rival.end.is_none()
+                && (is_ready == Some(true) || rival.kind == RecordKind::Message);
+
+            // A record that the replay has not reached may have ended long ago.
+            let is_unreached = |record: &Record| {
+                record.kind != RecordKind::Message
+                    && record.status != RecordStatus::Withdrawn
+                    && !replay.has_reached(&record.key)
+            };
+            let is_replaying = rival.clock.jumps || replay.records.inside(key).any(is_unreached);
+            let ms = rival.delay_ms(held, replay.now(), is_ready, is_replaying);
+            (ms > 0 && !is_blocked && !(is_unpolled && skips_unpolled))
+                .then(|| (key.to_owned(), Delay { ms, is_unpolled }))
+        })?;
+
+    if delay.is_unpolled {
+        // Wake the rival, because its timer fires late if the machine was suspended.
+        state.wake(&rival);
+    }
+    Some(delay)
+}
+
+/// Returns whether an operation's wait may be over, or `None` if the operation is not waiting.
+fn may_be_over(
+    AttemptState {
+        replay,
+        outcomes,
+        events,
+        children,
+        is_replay,
+        ..
+    }: &AttemptState,
+    key: &str,
+) -> Option<bool> {
+    if let Some(listener) = outcomes.message_listeners.get(key) {
+        return listener
+            .seen_notifications
+            .map(|seen_count| seen_count != outcomes.message_notifications);
+    }
+
+    let wait = replay.scope(key).wait.as_ref()?;
+    let has_items = |listener: &str| outcomes.inboxes.get(listener).is_some_and(Inbox::has_items);
+
+    let is_due = wait.until().is_some_and(|until| until <= replay.now());
+    Some(match wait {
+        Wait::Question(_) => has_items(key),
+        // In a replay, a child that is being created may turn out to exist and to have ended.
+        Wait::Children(listener) => has_items(listener) || (*is_replay && children.is_busy()),
+        Wait::Event { name, .. } => is_due || events.may_have_event(name, key),
+        Wait::Backoff {
+            needs_new_attempt: true,
+            ..
+        }
+        | Wait::Handover => false,
+        Wait::Sleep(_) | Wait::Backoff { .. } => is_due,
+    })
+}
+
+/// Returns the waiting rivals that have not been checked with the server since `known_until`. A
+/// rival that reads steering messages has no `Wait`.
+fn stale_rivals(
+    state: &mut AttemptState,
+    key: &str,
+    known_until: u64,
+) -> Vec<(String, Option<Wait>)> {
+    let rivals = state.replay.races.rivals(key).into_iter();
+    let stale = rivals
+        .filter(|(key, rival)| rival.checked_at < known_until && may_be_over(state, key).is_some());
+    stale
+        .map(|(key, _)| (key.to_owned(), state.replay.scope(key).wait.clone()))
+        .collect()
+}
+
+/// Checks the rivals' waits with the server, because a notification may be lost or still in flight.
+async fn check_rivals(attempt: &Attempt, key: &str, known_until: u64) -> Result {
+    // Operations that end together share one request.
+    let _guard = attempt.checking.lock().await;
+    let now = attempt.now_ms();
+    let stale = stale_rivals(&mut attempt.state.lock(), key, known_until);
+    if stale
+        .iter()
+        .any(|(_, wait)| matches!(wait, Some(Wait::Question(_) | Wait::Children(_))))
+        && let Err(error) = attempt.refresh().await
+    {
+        (attempt.log)(&format!(
+            "task {}: cannot read the step records: {error}",
+            attempt.id()
+        ));
+        attempt.stop(StopReason::Lost);
+    }
+
+    attempt.change(|state| {
+        for (rival, wait) in stale {
+            match wait {
+                None => state.outcomes.message_notifications += 1,
+                Some(Wait::Event { name, .. }) => state.notify_event_receivers(Some(&name)),
+                Some(_) => {}
+            }
+            if let Some(rival) = state.replay.races.get_mut(&rival) {
+                rival.checked_at = now;
+            }
+        }
+    });
+    attempt.check_running()
+}

@@ -1,0 +1,470 @@
+//! Runs a function as a durable step, with optional retries. A replay returns the step's recorded
+//! result or error.
+
+use std::fmt::Display;
+use std::panic::{AssertUnwindSafe, resume_unwind};
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::FutureExt;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use serde_json::Value;
+use tokio::sync::oneshot;
+use tokio::time::error::Elapsed;
+use tokio::time::timeout;
+
+use super::children::background::continue_children_in;
+use super::handover::pause_if_draining;
+use super::operation::Operation;
+use super::race_order::{RaceAction, await_race_order};
+use super::timers::{extend_deadline, extend_inherited_deadline, wait_until};
+use super::usage::check_budget;
+use crate::client::transport::api::random_key;
+use crate::error::{Error, Result};
+use crate::time::milliseconds;
+use crate::worker::attempt::handle::{Attempt, StepWrapper};
+use crate::worker::replay::race_clocks::StepBackoff;
+use crate::worker::replay::records::{ROOT, RecordKind, RecordStatus};
+use crate::worker::replay::scope::{MatchBy, OperationIdentity, UsageReports, Wait};
+
+const BACKOFF_MS_MAX: u64 = 600_000;
+/// The digest of a step whose arguments cannot be compared, because its function is a closure.
+pub(crate) const UNKNOWN_ARGUMENTS: &str = "?";
+
+/// When and how a failed step is tried again.
+struct NextTry {
+    at_ms: u64,
+    needs_new_attempt: bool,
+}
+
+/// The name and options of a step, which you pass to
+/// [`Task::step_with`](crate::worker::Task::step_with).
+#[derive(Clone, Debug)]
+#[must_use]
+pub struct Step {
+    name: String,
+    id: Option<String>,
+    formerly: Option<String>,
+    retries: Option<u32>,
+    backoff: Duration,
+    timeout: Option<Duration>,
+    /// The digest of the arguments, which only the library's own steps have.
+    digest: Option<String>,
+    match_by: MatchBy,
+    is_exempt_from_budget: bool,
+    runs_user_code: bool,
+}
+
+impl Step {
+    /// Creates a step with the default options.
+    pub fn new(name: &str) -> Self {
+        Self {
+            name: name.to_owned(),
+            id: None,
+            formerly: None,
+            retries: None,
+            backoff: Duration::from_secs(1),
+            timeout: None,
+            digest: None,
+            match_by: MatchBy::Step,
+            is_exempt_from_budget: false,
+            runs_user_code: false,
+        }
+    }
+
+    /// Distinguishes steps that have the same name. Set an id if those steps can start in a
+    /// different order in each run.
+    pub fn id(self, id: impl Display) -> Self {
+        Self {
+            id: Some(id.to_string()),
+            ..self
+        }
+    }
+
+    /// The previous name of a renamed step. A replay reuses a result that was recorded under that
+    /// name.
+    pub fn formerly(self, name: &str) -> Self {
+        Self {
+            formerly: Some(name.to_owned()),
+            ..self
+        }
+    }
+
+    /// Sets the number of times to retry the step before its error is passed to the handler. If the
+    /// handler returns that error, the task fails and is listed as a dead letter.
+    pub fn retries(self, retries: u32) -> Self {
+        Self {
+            retries: Some(retries),
+            ..self
+        }
+    }
+
+    /// The delay before the first retry. The delay doubles with each retry, up to ten minutes. The
+    /// default is one second.
+    pub fn backoff(self, backoff: Duration) -> Self {
+        Self { backoff, ..self }
+    }
+
+    /// Sets the time limit for each try. A try that takes longer is dropped and fails with the code
+    /// `TimedOut`.
+    pub fn timeout(self, timeout: Duration) -> Self {
+        Self {
+            timeout: Some(timeout),
+            ..self
+        }
+    }
+
+    pub(crate) fn with_digest(self, digest: String) -> Self {
+        Self {
+            digest: Some(digest),
+            ..self
+        }
+    }
+
+    /// Sets a digest that covers all arguments, so that a replay can match steps that begin in any
+    /// order.
+    pub(crate) fn with_arguments(self, digest: String) -> Self {
+        Self {
+            match_by: MatchBy::Arguments,
+            ..self.with_digest(digest)
+        }
+    }
+
+    /// Like [`Self::with_arguments`], for a step that sends something.
+    pub(crate) fn with_effect(self, digest: String) -> Self {
+        Self {
+            match_by: MatchBy::Effect,
+            ..self.with_digest(digest)
+        }
+    }
+
+    /// Lets the step begin even if a budget is spent. This is for the library's steps that only
+    /// deliver finished work.
+    pub(crate) fn exempt_from_budget(self) -> Self {
+        Self {
+            is_exempt_from_budget: true,
+            ..self
+        }
+    }
+
+    /// Marks the step as running user code. Such a step passes through middleware, and a draining
+    /// worker does not start it.
+    pub(crate) fn with_user_code(self) -> Self {
+        Self {
+            runs_user_code: true,
+            ..self
+        }
+    }
+
+    fn identity(&self) -> OperationIdentity {
+        let digest = self.digest.as_deref().unwrap_or(UNKNOWN_ARGUMENTS);
+        let suffix = self
+            .id
+            .as_ref()
+            .map(|id| format!("@{id}"))
+            .unwrap_or_default();
+
+        let name_of = |name: &String| format!("step:{name}{suffix}");
+        OperationIdentity {
+            former_name: self.formerly.as_ref().map(name_of),
+            match_by: if self.id.is_some() {
+                MatchBy::Position
+            } else {
+                self.match_by
+            },
+            ..OperationIdentity::new(
+                RecordKind::Step,
+                name_of(&self.name),
+                &self.name,
+                Some(digest.into()),
+            )
+        }
+    }
+
+    /// Returns the delay before the next try, or `None` if the step is not tried again.
+    fn delay_ms(&self, error: &Error, failures: u32) -> Option<u64> {
+        let first = milliseconds(self.backoff);
+        let backoff = first
+            .saturating_mul(1 << failures.min(30))
+            .min(first.max(BACKOFF_MS_MAX));
+        let has_tries = !error.is_fatal() && failures < self.retries.unwrap_or(0);
+        (has_tries || error.is_retry_later()).then(|| error.retry_after_ms().unwrap_or(backoff))
+    }
+
+    /// Runs or replays the step. `next_try` returns `None` if the function cannot be called again,
+    /// in which case the next try needs a new attempt.
+    pub(crate) async fn run<T, F>(
+        &self,
+        attempt: &Arc<Attempt>,
+        mut next_try: impl FnMut() -> Option<F>,
+    ) -> Result<T>
+    where
+        T: Serialize + DeserializeOwned,
+        F: Future<Output = Result<T>>,
+    {
+        let operation = Operation::begin(attempt, self.identity()).await?;
+        let outcome = async {
+            if operation.is_finished() {
+                return replay_outcome(&operation).await;
+            }
+
+            let mut until = None;
+            if operation.earlier == Some(RecordStatus::Waiting) {
+                until = operation.read(|record| record.state.until);
+                extend_inherited_deadline(&operation).await?;
+            }
+
+            let mut needs_new_attempt = false;
+            loop {
+                back_off(&operation, until, needs_new_attempt).await?;
+                if !self.is_exempt_from_budget {
+                    check_budget(attempt, &operation.key).await?;
+                }
+
+                await_race_order(attempt, &operation.key, RaceAction::Step).await?;
+                if self.runs_user_code {
+                    pause_if_draining(&operation).await?;
+                }
+
+                let Some(work) = next_try() else {
+                    needs_new_attempt = true;
+                    continue;
+                };
+
+                match self.try_once(&operation, work).await {
+                    Ok(value) => {
+                        // A function that returns early because it was stopped has only a partial
+                        // result.
+                        attempt.check_running()?;
+                        return complete(&operation, value).await;
+                    }
+                    Err(error) => {
+                        let next_try = self.retry_or_fail(&operation, error).await?;
+                        until = Some(next_try.at_ms);
+                        needs_new_attempt = next_try.needs_new_attempt;
+                    }
+                }
+            }
+        };
+        let outcome = outcome.await;
+        from_json(&self.name, operation.end(outcome).await?)
+    }
+
+    async fn try_once<T: Serialize>(
+        &self,
+        operation: &Operation,
+        work: impl Future<Output = Result<T>>,
+    ) -> Result<Value> {
+        let Operation { attempt, key, .. } = operation;
+        let limit = self.timeout.unwrap_or(Duration::MAX);
+        let timed_out =
+            |_| Error::timed_out(format!("step '{}' took longer than {limit:?}", self.name));
+        let as_json = |outcome: Result<Result<T>, Elapsed>| {
+            to_json(operation, &self.name, outcome.map_err(timed_out)??)
+        };
+        let work = pin!(timeout(limit, attempt.run_in(key, work)).map(as_json));
+        let work = if self.runs_user_code
+            && let Some(wrapper) = &attempt.step_wrapper
+        {
+            Box::pin(run_with_middleware(operation, wrapper, &self.name, work)).left_future()
+        } else {
+            work.right_future()
+        };
+
+        AssertUnwindSafe(work)
+            .catch_unwind()
+            .await
+            .unwrap_or_else(|panic| {
+                attempt
+                    .state
+                    .lock()
+                    .replay
+                    .record_failure(key, &Error::from_panic(&*panic), false);
+                resume_unwind(panic)
+            })
+    }
+
+    /// Records a failed try, and returns when to try again. Returns the error if the step has no
+    /// tries left.
+    async fn retry_or_fail(&self, operation: &Operation, error: Error) -> Result<NextTry> {
+        let Operation { attempt, key, .. } = operation;
+        attempt.check_running()?;
+        let failures = attempt.state.lock().replay.scope(key).failures;
+        let Some(delay_ms) = self.delay_ms(&error, failures) else {
+            attempt.state.lock().replay.record_failure(
+                key,
+                &error,
+                self.retries.is_some() && !error.is_fatal(),
+            );
+            return Err(error);
+        };
+
+        let until = attempt.now_ms().saturating_add(delay_ms);
+        let needs_new_attempt = attempt.change(|state| {
+            let needs_new_attempt = state.replay.restart(key, &error);
+            state.replay.scope_mut(key).failures += u32::from(!error.is_retry_later());
+            let at = state
+                .replay
+                .races
+                .get(key)
+                .map(|race_operation| race_operation.position(until).time);
+
+            let record = state.replay.record(key, RecordStatus::Waiting);
+            record.state.at = at;
+            record.error = error.to_report(None);
+            record.state.until = until;
+            needs_new_attempt
+        });
+
+        operation.save().await?;
+        extend_deadline(attempt, delay_ms).await?;
+        Ok(NextTry {
+            at_ms: until,
+            needs_new_attempt,
+        })
+    }
+}
+
+/// Runs one try of a step inside the worker's middleware.
+///
+/// A step's future may borrow from its handler and need not be `Send`. It is therefore polled
+/// beside the middleware, whose `RaceAction` future only starts the step and receives its result.
+async fn run_with_middleware(
+    operation: &Operation,
+    wrapper: &StepWrapper,
+    name: &str,
+    work: impl Future<Output = Result<Value>>,
+) -> Result<Value> {
+    let Operation { attempt, key, .. } = operation;
+    let (start, started) = oneshot::channel();
+    let (mut finish, finished) = oneshot::channel::<Result<Value>>();
+    let next = Box::pin(async move {
+        // If the step was dropped, awaiting `finished` fails.
+        let _ = start.send(());
+        finished.await?
+    });
+
+    let run_when_started = async move {
+        if started.await.is_ok() {
+            tokio::select! {
+                biased;
+                () = finish.closed() => {}
+                outcome = work => drop(finish.send(outcome)),
+            }
+        }
+        std::future::pending().await
+    };
+
+    let wrapped = attempt.run_in(key, wrapper(attempt.clone(), name, next));
+    tokio::select! {
+        biased;
+        outcome = attempt.unless_ended(wrapped) => outcome?,
+        never = run_when_started => never,
+    }
+}
+
+/// Waits for the backoff that ends at `until`, if there is one, and resets the scope for the next
+/// try.
+async fn back_off(operation: &Operation, until: Option<u64>, needs_new_attempt: bool) -> Result {
+    if let Some(until) = until {
+        let at = operation
+            .read(|record| record.state.at)
+            .flatten()
+            .unwrap_or(until);
+        operation.attempt.change(|state| {
+            let since = state.replay.scope(&operation.key).started_ms;
+            if let Some(race_operation) = state.replay.races.get_mut(&operation.key) {
+                race_operation.backoff = Some(StepBackoff { at, until, since });
+            }
+        });
+
+        wait_until(
+            operation,
+            Wait::Backoff {
+                until,
+                needs_new_attempt,
+            },
+        )
+        .await?;
+
+        await_race_order(&operation.attempt, &operation.key, RaceAction::Timer(at)).await?;
+        let state = &mut *operation.attempt.state.lock();
+        let scope = state.replay.scope_mut(&operation.key);
+        scope.tries += 1;
+        scope.is_recorded = false;
+        scope.reports = UsageReports::default();
+    }
+
+    Ok(())
+}
+
+/// Returns the recorded result or error of a finished operation.
+pub(crate) async fn replay_outcome(operation: &Operation) -> Result<Value> {
+    continue_children_in(&operation.attempt, &operation.key).await?;
+    operation.replay_output().await?;
+    if operation.earlier == Some(RecordStatus::Completed) {
+        return operation.value();
+    }
+
+    let thrown = operation.read(|record| record.state.thrown.clone());
+    let error = serde_json::from_str(&thrown.unwrap_or_default())?;
+    operation
+        .attempt
+        .state
+        .lock()
+        .replay
+        .track_failure(&operation.key, &error);
+    Err(error)
+}
+
+pub(crate) async fn complete(operation: &Operation, value: Value) -> Result<Value> {
+    operation.attempt.report_left_behind(&operation.key);
+    operation
+        .commit_end(None, |record| record.complete(value))
+        .await?;
+    operation.value()
+}
+
+fn not_json(name: &str, error: &serde_json::Error) -> Error {
+    Error::fatal(format!("the result of step '{name}' must be JSON: {error}"))
+}
+
+pub(crate) fn to_json(
+    Operation { attempt, key, .. }: &Operation,
+    name: &str,
+    value: impl Serialize,
+) -> Result<Value> {
+    let checked = attempt.state.lock().replay.check_output(key);
+    checked.map_err(|error| attempt.fail_with(error))?;
+    serde_json::to_value(value).map_err(|error| not_json(name, &error))
+}
+
+pub(crate) fn from_json<T: DeserializeOwned>(name: &str, value: Value) -> Result<T> {
+    serde_json::from_value(value).map_err(|error| not_json(name, &error))
+}
+
+/// Returns the current step's idempotency key. The key is random and is stored before it is used,
+/// so it does not depend on how a replay matches the step.
+pub(crate) async fn idempotency_key(attempt: &Attempt) -> Result<String> {
+    let scope = attempt.scope()?;
+    if scope == ROOT {
+        return Err(Error::fatal(
+            "task.idempotency_key() can only be called inside a step",
+        ));
+    }
+
+    let key = attempt.change(|state| {
+        let key = state
+            .replay
+            .scope_mut(&scope)
+            .idempotency_key
+            .get_or_insert_with(random_key)
+            .clone();
+        state.replay.record(&scope, RecordStatus::Running);
+        key
+    });
+    attempt.unless_ended(attempt.flush()).await?;
+    Ok(key)
+}

@@ -1,0 +1,116 @@
+//! Implements `Task::sleep`, and the timed waits that other operations share.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use serde_json::json;
+
+use super::operation::Operation;
+use super::race_order::{RaceAction, await_race_order, timer_start};
+use crate::error::{Error, Result};
+use crate::time::milliseconds;
+use crate::worker::attempt::handle::Attempt;
+use crate::worker::replay::records::{RecordKind, RecordStatus};
+use crate::worker::replay::scope::{MatchBy, OperationIdentity, Wait};
+
+/// A sleep up to this long does not park the task, and is not worth a request to extend the
+/// deadline.
+const SHORT_SLEEP_MS: u64 = 2_000;
+
+/// Extends the task's default deadline if a wait of `ms` would come close to it. Returns false if
+/// the client set a deadline that is too early.
+pub(crate) async fn extend_deadline(attempt: &Attempt, ms: u64) -> Result<bool> {
+    if ms <= SHORT_SLEEP_MS {
+        return Ok(true);
+    }
+    match attempt.send("renew", json!({ "needs_ms": ms })).await {
+        Err(error) if error.known_details().field == Some("needs_ms") => Ok(false),
+        renewed => renewed.map(|()| true),
+    }
+}
+
+/// Extends the deadline for a wait that a retry inherited, because the retry has a new deadline.
+pub(crate) async fn extend_inherited_deadline(operation: &Operation) -> Result {
+    let until = operation.read(|record| {
+        if record.attempt == 0 {
+            record.state.until
+        } else {
+            0
+        }
+    });
+
+    let attempt = &operation.attempt;
+    extend_deadline(attempt, until.unwrap_or(0).saturating_sub(attempt.now_ms()))
+        .await
+        .map(drop)
+}
+
+pub(crate) async fn wait_until(operation: &Operation, wait: Wait) -> Result {
+    let Operation { attempt, key, .. } = operation;
+    let until = match wait {
+        Wait::Backoff {
+            needs_new_attempt: true,
+            ..
+        } => u64::MAX,
+        _ => wait.until().unwrap_or(0),
+    };
+    let left = Duration::from_millis(until.saturating_sub(attempt.now_ms()));
+    if left.is_zero() {
+        return Ok(());
+    }
+
+    let due = attempt.until_woken(key, |_| (until <= attempt.now_ms()).then_some(()));
+    operation
+        .wait(wait, async {
+            tokio::time::timeout(left, due).await.unwrap_or(Ok(()))
+        })
+        .await
+}
+
+pub(crate) async fn sleep(attempt: &Arc<Attempt>, duration: Duration) -> Result {
+    let ms = milliseconds(duration);
+    // A sleep's record key omits the duration, which is often computed from the clock and would
+    // differ in a replay.
+    let identity = OperationIdentity {
+        match_by: MatchBy::Sleep,
+        ..OperationIdentity::new(RecordKind::Sleep, "sleep".into(), "", Some(ms.to_string()))
+    };
+    let operation = Operation::begin(attempt, identity).await?;
+    if operation.is_finished() {
+        return operation.end(Ok(())).await;
+    }
+
+    if operation.earlier == Some(RecordStatus::Waiting) {
+        extend_inherited_deadline(&operation).await?;
+    } else {
+        let until = timer_start(attempt, &operation.key).saturating_add(ms);
+        // In a race, a sleep acts as a timeout that may never be reached, so it may exceed the
+        // deadline.
+        if !extend_deadline(attempt, ms).await? && !is_in_race(&operation) {
+            // Do not reword this message. A handler may pass it to a step or a call, and a replay
+            // with different text would not match that record.
+            return Err(Error::fatal(format!(
+                "a sleep of {ms} ms would end after the deadline that the task's caller has set"
+            )));
+        }
+
+        operation
+            .commit_wait(None, |record| record.state.until = until)
+            .await?;
+    }
+
+    let until = operation.read(|record| record.state.until).unwrap_or(0);
+    wait_until(&operation, Wait::Sleep(until)).await?;
+    await_race_order(attempt, &operation.key, RaceAction::Timer(until)).await?;
+    attempt.state.lock().replay.finish(&operation.key, |_| {});
+    operation.end(Ok(())).await
+}
+
+fn is_in_race(Operation { attempt, key, .. }: &Operation) -> bool {
+    let replay = &attempt.state.lock().replay;
+    replay
+        .scope(key)
+        .path
+        .iter()
+        .any(|outer| replay.scope(outer).identity.kind == RecordKind::Race)
+}

@@ -1,0 +1,66 @@
+//! Saves the state that a conversation turn passes on to later turns, and reads the state of
+//! earlier turns.
+
+use http::Method;
+use serde_json::{Value, json};
+
+use crate::client::transport::api::{percent_encoded, task_path};
+use crate::error::{Error, Result};
+use crate::json::take_field;
+use crate::worker::attempt::handle::Attempt;
+use crate::worker::replay::records::{ROOT, checked_depth};
+
+fn is_turn(attempt: &Attempt) -> bool {
+    attempt.task.conversation_id.is_some()
+}
+
+/// Returns the named state, or null if no earlier turn has saved it.
+pub async fn read(attempt: &Attempt, name: &str) -> Result<Value> {
+    if !is_turn(attempt) {
+        return Ok(Value::Null);
+    }
+    let path = task_path(
+        attempt.id(),
+        &format!("/state?name={}", percent_encoded(name)),
+    );
+    let mut found = attempt.stop_if_claim_lost(attempt.api.get(&path).await)?;
+    attempt.check_running()?;
+    Ok(take_field(&mut found, "state"))
+}
+
+pub fn keep(attempt: &Attempt, name: &str, state: Value) -> Result {
+    if attempt.scope()? != ROOT {
+        return Err(Error::fatal(
+            "keep() was called inside task.step() or task.race(), where a replay could skip it: call \
+             keep() outside steps and races",
+        ));
+    }
+    let state = checked_depth("a state", state)?;
+    attempt
+        .state
+        .lock()
+        .turn_states
+        .insert(name.to_owned(), state);
+    Ok(())
+}
+
+/// Sends the saved states. Call this before completing the task, because the server applies them on
+/// completion.
+pub async fn send(attempt: &Attempt) -> Result {
+    let states = std::mem::take(&mut attempt.state.lock().turn_states);
+    if !is_turn(attempt) {
+        return Ok(());
+    }
+
+    for (name, state) in states {
+        let mut body = json!({ "attempt": attempt.number, "name": name });
+        body["state"] = state;
+        let sent = attempt
+            .api
+            .request(Method::PUT, &task_path(attempt.id(), "/state"), &body)
+            .await;
+        attempt.stop_if_claim_lost(sent)?;
+    }
+
+    Ok(())
+}

@@ -1,0 +1,432 @@
+//! Decides which recorded result an operation gets in a replay, and whether output is sent,
+//! buffered or dropped. This module does no I/O.
+//!
+//! In this example, the worker is lost after the handler has written "Done":
+//!
+//! ```text
+//! write("Hi. ");  step("a", || write("A"));  write("Done");  step("b", …)
+//!
+//! attempt 1   sends "Hi. ", "A", then a `step` part with the record of /step:a#1, then "Done".
+//! attempt 2   drops "Hi. ", gets the result of /step:a#1 without running it, sends "Done", and runs /step:b#1.
+//! ```
+//!
+//! The handler and its operations form a tree of *scopes*, and each operation's *key* identifies
+//! its record. A `step` part makes all earlier output *final*. A new attempt's first chunk discards
+//! the rest, which here is the first "Done". A scope's *mark* is the operation at which its final
+//! output ends, here `/step:a#1`. A replay drops the scope's output until it reaches the mark.
+//! Parallel steps buffer their output until they end, and they end in the same *order* in every
+//! attempt.
+//!
+//! This file begins and ends operations. [`output`] handles their output, and [`recording`] writes
+//! their records.
+
+mod output;
+mod recording;
+
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+
+use serde_json::Value;
+
+use super::checkpoint::{Checkpoint, import_entries};
+use super::failures::Failures;
+use super::logs::Logs;
+use super::matching::RecordMatcher;
+use super::outbox::{Outbox, append_parts};
+use super::race_clocks::RaceOperations;
+use super::records::{ROOT, Record, RecordKind, RecordStatus, Records, STARTED_KEY_PREFIX};
+use super::scope::{MatchBy, OperationIdentity, Scope, Wait};
+use crate::error::{Error, Result};
+use crate::json::view;
+
+pub struct Replay {
+    pub outbox: Outbox,
+    pub logs: Logs,
+    pub records: Records,
+    pub races: RaceOperations,
+    /// How far the worker's clock is behind the server's.
+    pub behind_ms: u64,
+    /// The keys of the open operations that are neither waiting nor running other operations.
+    pub working: HashSet<String>,
+    clock: fn() -> u64,
+    attempt: u64,
+    failures: Failures,
+    root: Scope,
+    operations: HashMap<String, Scope>,
+    /// The open operations that have been assigned their `order`, sorted by it.
+    end_queue: BTreeSet<(u32, String)>,
+    reached: HashSet<String>,
+    /// The records that were converted from a legacy checkpoint. They are sent before the first new
+    /// record.
+    imported: Vec<Value>,
+    /// The scope whose output follows the stream's last `step` part.
+    writer: String,
+    /// Whether a step has failed since the last `step` part.
+    has_failed: bool,
+    /// The keys of the records whose output was sent since the last `step` part.
+    unfinished_records: BTreeSet<String>,
+}
+
+impl Replay {
+    pub fn new(stored: Vec<Record>, checkpoint: &Value, attempt: u64, now: fn() -> u64) -> Self {
+        let checkpoint: Checkpoint = view(checkpoint);
+        let mut records = Records::new(stored, checkpoint.marks);
+        let previous_attempt = attempt.saturating_sub(1).max(1);
+        let imported = import_entries(&mut records, &checkpoint.entries, previous_attempt, now());
+
+        Self {
+            root: Scope {
+                path: vec![ROOT.into()],
+                is_replaying: records.marks.contains_key(ROOT),
+                tries: 1,
+                ..Scope::default()
+            },
+            outbox: Outbox::default(),
+            logs: Logs::default(),
+            records,
+            races: RaceOperations::default(),
+            behind_ms: 0,
+            clock: now,
+            working: HashSet::new(),
+            attempt,
+            failures: Failures::default(),
+            operations: HashMap::new(),
+            end_queue: BTreeSet::new(),
+            reached: HashSet::new(),
+            imported,
+            writer: ROOT.into(),
+            has_failed: false,
+            unfinished_records: BTreeSet::new(),
+        }
+    }
+
+    pub fn now(&self) -> u64 {
+        (self.clock)() + self.behind_ms
+    }
+
+    /// Returns a scope. For an operation that has ended, this returns the handler's scope, because
+    /// work that a step started may outlive the step.
+    pub fn scope(&self, key: &str) -> &Scope {
+        self.operations.get(key).unwrap_or(&self.root)
+    }
+
+    pub fn scope_mut(&mut self, key: &str) -> &mut Scope {
+        self.operations.get_mut(key).unwrap_or(&mut self.root)
+    }
+
+    /// The handler's scope, and those of all open operations.
+    pub fn scopes(&self) -> impl Iterator<Item = &Scope> {
+        self.operations.values().chain([&self.root])
+    }
+
+    pub fn is_open(&self, key: &str) -> bool {
+        self.operations.contains_key(key)
+    }
+
+    /// Begins an operation, and returns its key.
+    pub fn enter(
+        &mut self,
+        parent: &str,
+        identity: OperationIdentity,
+        is_anchored: bool,
+    ) -> Result<String> {
+        let matcher = self.matcher(parent, &identity);
+        matcher.begin(is_anchored);
+        let key = match identity.match_by {
+            MatchBy::Step => matcher.key_of_step(&identity.label)?,
+            MatchBy::Sleep => matcher.key_of_sleep(identity.digest.as_deref().unwrap_or_default()),
+            MatchBy::Arguments => matcher.key_by_arguments(
+                identity.digest.as_deref().unwrap_or_default(),
+                &identity.label,
+            )?,
+            MatchBy::Effect => matcher.key_of_effect(
+                identity.digest.as_deref().unwrap_or_default(),
+                &identity.label,
+            )?,
+            MatchBy::Position => matcher.key_by_position(),
+        };
+
+        let now = self.now();
+        self.races
+            .join(parent, identity.kind, &key, &self.records, now);
+        let is_mark = self.records.marks.get(parent) == Some(&key);
+        self.working.remove(parent);
+        let parent = self.scope_mut(parent);
+        parent.is_replaying &= !is_mark;
+        parent.open += 1;
+
+        let scope = Scope {
+            identity,
+            path: parent.path.iter().chain([&key]).cloned().collect(),
+            is_replaying: self.records.marks.contains_key(&key),
+            tries: 1,
+            started_ms: now,
+            began: self.records.last_order,
+            ..Scope::default()
+        };
+        self.operations.insert(key.clone(), scope);
+        self.working.insert(key.clone());
+        self.failures.record_begin(&key);
+        self.restore(&key);
+        Ok(key)
+    }
+
+    /// Returns a key for a group of operations, such as a map or a loop over messages.
+    pub fn next_key(&mut self, parent: &str, name: String) -> String {
+        let matcher = self.matcher(
+            parent,
+            &OperationIdentity {
+                name,
+                ..OperationIdentity::default()
+            },
+        );
+        matcher.begin(true);
+        matcher.key_by_position()
+    }
+
+    /// Marks a record as reached by this replay, and returns the record.
+    pub fn reach(&mut self, key: &str) -> Option<&Record> {
+        self.reached.insert(key.to_owned());
+        self.records.get(key)
+    }
+
+    pub fn has_reached(&self, key: &str) -> bool {
+        self.reached.contains(key)
+    }
+
+    pub fn set_wait(&mut self, key: &str, wait: Option<Wait>) {
+        if wait.is_some() {
+            self.working.remove(key);
+        } else {
+            self.working.insert(key.to_owned());
+        }
+        self.scope_mut(key).wait = wait;
+    }
+
+    /// Whether the handler has operations, and all of them wait.
+    pub fn is_waiting(&self) -> bool {
+        self.working.is_empty() && !self.operations.is_empty()
+    }
+
+    pub fn waits(&self) -> Vec<Wait> {
+        self.operations
+            .values()
+            .filter_map(|scope| scope.wait.clone())
+            .collect()
+    }
+
+    pub fn set_order(&mut self, key: &str, order: Option<u32>) {
+        if let Some(earlier) = std::mem::replace(&mut self.scope_mut(key).order, order) {
+            self.end_queue.remove(&(earlier, key.to_owned()));
+        }
+        self.end_queue
+            .extend(order.map(|order| (order, key.to_owned())));
+    }
+
+    /// Returns the key of the operation that must end next. Operations end in the same order in
+    /// every attempt, so that later operations also begin in the same order.
+    pub fn next_to_leave(&self) -> Option<&str> {
+        self.end_queue.first().map(|(_, key)| key.as_str())
+    }
+
+    pub fn may_leave(&self, key: &str) -> bool {
+        self.scope(key).order.is_none() || self.next_to_leave() == Some(key)
+    }
+
+    pub fn leave(&mut self, key: &str) {
+        self.stop_writing(key);
+        let Some(scope) = self.operations.remove(key) else {
+            return;
+        };
+
+        self.working.remove(key);
+        self.failures.record_end(key);
+        if self.races.get(key).is_some() {
+            self.races.leave(key, self.now());
+        } else if let Some(stored) = scope.stored_end {
+            self.races.record_outside_end(stored, self.now());
+        }
+
+        let parent_key = scope.parent().to_owned();
+        if let Some(order) = scope.order {
+            self.end_queue.remove(&(order, key.to_owned()));
+        }
+
+        if parent_key != ROOT && !self.is_open(&parent_key) {
+            return;
+        }
+
+        let parent = self.scope_mut(&parent_key);
+        parent.open = parent.open.saturating_sub(1);
+        parent.last_order = scope.order.unwrap_or(parent.last_order);
+        if let Some(matcher) = parent.matchers.get_mut(&scope.identity.name) {
+            matcher.end();
+        }
+
+        if parent_key != ROOT {
+            append_parts(&mut parent.final_parts, scope.final_parts);
+            append_parts(&mut parent.unfinished, scope.unfinished);
+            if parent.open == 0 && parent.wait.is_none() {
+                self.working.insert(parent_key);
+            }
+        }
+    }
+
+    /// Prepares a failed step for its next try. Returns whether the stream contains output of the
+    /// failed try.
+    pub fn restart(&mut self, key: &str, error: &Error) -> bool {
+        let has_unfinished = !self.scope(key).unfinished.is_empty();
+        self.prepare_retry(error, key);
+        self.has_failed |= has_unfinished;
+        self.stop_writing(key);
+        let is_replaying = self.records.marks.contains_key(key);
+        let scope = self.scope_mut(key);
+        scope.matchers.clear();
+        scope.final_parts = Vec::new();
+        scope.unfinished = Vec::new();
+        scope.buffered = Vec::new();
+        scope.is_replaying = is_replaying;
+        scope.has_dropped = false;
+        scope.last_order = 0;
+        has_unfinished
+    }
+
+    /// Returns the keys of the operations inside `outer` that its next try runs again.
+    pub fn prepare_retry(&mut self, cause: &Error, outer: &str) -> Vec<String> {
+        let is_replaying = self.scope(outer).is_replaying;
+        self.failures
+            .prepare_retry(&mut self.records, cause, outer, is_replaying)
+    }
+
+    /// Flags the records directly inside a scope that the replay has not reached, and returns their
+    /// names.
+    pub fn leave_behind(&mut self, key: &str) -> Vec<String> {
+        let is_reportable = |record: &&Record| {
+            record.kind != RecordKind::Message
+                && (record.status.is_finished() || record.status == RecordStatus::Waiting)
+        };
+        let left = self
+            .records
+            .inside(key)
+            .filter(is_reportable)
+            .filter(|record| !record.key.starts_with(STARTED_KEY_PREFIX))
+            .filter(|record| !record.left_behind && !self.reached.contains(&record.key));
+
+        let left: BTreeMap<_, _> = left
+            .map(|record| (record.key.clone(), record.name.clone()))
+            .collect();
+        for key in left.keys() {
+            self.records.change(key).left_behind = true;
+        }
+
+        left.into_iter()
+            .map(|(key, name)| if name.is_empty() { key } else { name })
+            .collect()
+    }
+
+    /// Checks a scope that is ending. If it did not reach its mark, it has dropped output that the
+    /// stream does not have, so the replay has diverged.
+    pub fn check_output(&self, key: &str) -> Result {
+        self.scope(key)
+            .matchers
+            .values()
+            .try_for_each(RecordMatcher::check_effects)?;
+        if self.scope(key).has_dropped {
+            self.check_mark(key)
+        } else {
+            Ok(())
+        }
+    }
+
+    /// Checks the handler before the task is parked. If a scope begins a new wait before it reaches
+    /// its mark, the replay has diverged, and every later replay would stop at the same point.
+    pub fn check_waits(&self) -> Result {
+        self.scopes()
+            .flat_map(|scope| scope.matchers.values())
+            .try_for_each(RecordMatcher::check_effects)?;
+        let is_new = |scope: &&Scope| {
+            !scope.is_restored && !matches!(scope.wait, None | Some(Wait::Backoff { .. }))
+        };
+        self.operations
+            .values()
+            .filter(is_new)
+            .flat_map(|scope| &scope.path)
+            .try_for_each(|key| self.check_mark(key))
+    }
+
+    fn check_mark(&self, key: &str) -> Result {
+        if !self.scope(key).is_replaying {
+            return Ok(());
+        }
+        let Some(mark) = self.records.marks.get(key) else {
+            return Ok(());
+        };
+
+        let advice = "move code whose result can change between runs into a step";
+        Err(Error::diverged(format!(
+            "the replay did not reach {mark}, which an earlier attempt reached. The handler must follow \
+             the same path in every attempt, so {advice}"
+        )))
+    }
+
+    fn matcher(
+        &mut self,
+        parent: &str,
+        OperationIdentity {
+            name, former_name, ..
+        }: &OperationIdentity,
+    ) -> &mut RecordMatcher {
+        let records = &self.records;
+        let scope = self.operations.get_mut(parent).unwrap_or(&mut self.root);
+        scope.matchers.entry(name.clone()).or_insert_with(|| {
+            let mut stems = [name]
+                .into_iter()
+                .chain(former_name)
+                .map(|name| format!("{parent}/{name}"));
+            let stem = stems
+                .find(|stem| records.with_stem(stem).next().is_some())
+                .unwrap_or_else(|| format!("{parent}/{name}"));
+            let recorded = records.with_stem(&stem);
+            RecordMatcher::new(stem, recorded)
+        })
+    }
+
+    fn restore(&mut self, key: &str) {
+        self.reach(key);
+        let (Some(record), Some(scope)) = (self.records.get(key), self.operations.get_mut(key))
+        else {
+            return;
+        };
+
+        let Record { status, kind, .. } = *record;
+        let continues = status.is_finished()
+            || status == RecordStatus::Waiting
+            || (status, kind) == (RecordStatus::Failed, RecordKind::Call);
+        scope.is_restored = true;
+        scope.is_recorded = continues;
+        scope.tries = record.tries + u32::from(!continues);
+        if status != RecordStatus::Pending {
+            scope.began = record.began;
+        }
+
+        scope
+            .idempotency_key
+            .clone_from(&record.state.idempotency_key);
+        scope.former_ids.extend_from_slice(&record.state.former_ids);
+        if !continues {
+            scope.former_ids.extend(record.question.clone());
+        }
+
+        scope.failures = if status.is_open() {
+            record.state.failures
+        } else {
+            0
+        };
+        if continues {
+            scope.started_ms = record.started_ms;
+            self.set_order(key, record.order);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

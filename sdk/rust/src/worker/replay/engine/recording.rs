@@ -1,0 +1,226 @@
+//! Writes the step record of each scope when its operation waits, ends or fails. A *scope* is the
+//! handler or one of its operations, and output is *final* once a later attempt cannot discard it.
+
+use serde_json::{Value, json};
+
+use super::Replay;
+use crate::error::{Error, Result};
+use crate::worker::replay::outbox::{Part, append_parts};
+use crate::worker::replay::records::{ROOT, Record, RecordKind, RecordState, RecordStatus};
+use crate::worker::replay::scope::{MatchBy, Scope};
+
+/// A step's output is omitted from its record if the record would otherwise exceed this size.
+const RECORD_BYTES_MAX: usize = 7 * 1024 * 1024;
+const OUTPUT_BYTES_ALWAYS_STORED: usize = 256 * 1024;
+/// A step that has run this long gets a record before it ends, so that it appears in the console.
+const LONG_STEP_MS: u64 = 2_000;
+
+impl Replay {
+    /// Writes a scope's record with this status and without an outcome. The record is sent with the
+    /// next commit.
+    pub fn record(&mut self, key: &str, status: RecordStatus) -> &mut Record {
+        let parent = self.scope(key).parent().to_owned();
+        self.put(&parent, key);
+        self.scope_mut(key).is_recorded = true;
+        let scope = self.scope(key);
+        let identity = &scope.identity;
+        let matcher = self.scope(&parent).matchers.get(&identity.name);
+        let unordered = matches!(
+            identity.match_by,
+            MatchBy::Step | MatchBy::Arguments | MatchBy::Effect
+        ) && matcher.is_some_and(|matcher| matcher.is_unordered);
+
+        let state = RecordState {
+            unordered,
+            failures: scope.failures,
+            former_ids: scope.former_ids.clone(),
+            idempotency_key: scope.idempotency_key.clone(),
+            ..RecordState::default()
+        };
+
+        let kind = identity.kind;
+        let name = identity.label.clone();
+        let digest = identity.digest.clone();
+        let Scope {
+            tries,
+            started_ms,
+            began,
+            ..
+        } = *scope;
+
+        let record = self.records.change(key);
+        record.kind = kind;
+        record.name = name;
+        record.digest = digest;
+        record.tries = tries;
+        record.started_ms = started_ms;
+        record.began = began;
+        record.status = status;
+        record.state = state;
+
+        record.ended_ms = None;
+        record.order = None;
+        record.output = Vec::new();
+        record.result = Value::Null;
+        record
+    }
+
+    /// Creates or changes a record directly inside the scope `parent`. The enclosing steps are
+    /// recorded too, so that a replay recognises them.
+    pub fn put(&mut self, parent: &str, key: &str) -> &mut Record {
+        if parent != ROOT && self.is_open(parent) && !self.scope(parent).is_recorded {
+            self.record(parent, RecordStatus::Running);
+        }
+
+        let is_new = self.records.get(key).is_none();
+        let began = self.records.last_order;
+        let now = self.now();
+        let record = self.records.put(key, parent);
+        if is_new {
+            record.tries = 1;
+            record.started_ms = now;
+            record.began = began;
+        }
+
+        record.attempt = self.attempt;
+        record
+    }
+
+    /// Assigns the next `order` to a record, and to the scope that wrote the record.
+    pub fn end(&mut self, scope: &str, key: &str) {
+        self.records.last_order += 1;
+        let order = Some(self.records.last_order);
+        let now = self.now();
+        let record = self.records.change(key);
+        record.ended_ms = record.ended_ms.or(Some(now));
+        record.order = order;
+        self.set_order(scope, order);
+    }
+
+    /// Records an operation's end, and its output for a retry.
+    pub fn finish(&mut self, key: &str, outcome: impl FnOnce(&mut Record)) {
+        let scope = self.scope(key);
+        let mut parts = Vec::new();
+        append_parts(
+            &mut parts,
+            scope
+                .final_parts
+                .iter()
+                .chain(&scope.unfinished)
+                .chain(&scope.buffered)
+                .cloned(),
+        );
+
+        let at = self.races.finish(key, self.now());
+        let record = self.record(key, RecordStatus::Completed);
+        record.state.at = at;
+        outcome(record);
+        let bytes: usize = parts.iter().map(Part::bytes).sum();
+        if bytes > OUTPUT_BYTES_ALWAYS_STORED
+            && json!([record.result, parts]).to_string().len() > RECORD_BYTES_MAX
+        {
+            record.state.output_omitted = true;
+        } else if record.kind != RecordKind::Race {
+            // A race's own record needs no output, because a replay gets it from the winning
+            // branch's record.
+            record.output = parts;
+        }
+
+        self.end(key, key);
+    }
+
+    /// Records that an operation has failed. If the handler catches the error and continues, a
+    /// replay must get the same error.
+    pub fn record_failure(&mut self, key: &str, error: &Error, is_exhausted: bool) {
+        self.scope_mut(key).buffered.clear();
+        self.finish(key, |record| {
+            record.status = RecordStatus::Caught;
+            record.error = error.to_report(None);
+            record.state.thrown = json!(error).to_string();
+            record.state.exhausted = is_exhausted;
+        });
+
+        let scope = self.operations.get(key).unwrap_or(&self.root);
+        let record = self.records.change(key);
+        if !record.output.is_empty() {
+            // The parts are not merged, so that a replay can write just the parts that are not
+            // final.
+            record.output = [&scope.final_parts[..], &scope.unfinished].concat();
+        }
+
+        record.state.final_parts = scope.final_parts.len();
+        // When a wait for an event began, it made earlier output final. Only the record's marks
+        // show that to a replay, so they are preserved.
+        let marks = record.marks.take();
+        if marks.is_some() && scope.identity.kind == RecordKind::Event {
+            record.marks = marks;
+        } else if scope.unfinished.is_empty() {
+            self.records.set_marks(key, &[]);
+        } else {
+            self.unfinished_records.insert(key.to_owned());
+        }
+
+        self.track_failure(key, error);
+    }
+
+    /// Tracks the failure of an operation whose record already contains the error.
+    pub fn track_failure(&mut self, key: &str, error: &Error) {
+        let scope = self.operations.get(key).unwrap_or(&self.root);
+        self.failures.add(key, scope.parent(), error);
+        self.has_failed |= scope.identity.kind != RecordKind::Call;
+        self.stop_writing(key);
+    }
+
+    /// The steps whose functions are running.
+    pub fn running_steps(&self) -> Vec<String> {
+        let runs = |key: &&String| {
+            self.scope(key).identity.kind == RecordKind::Step && self.scope(key).order.is_none()
+        };
+        self.working.iter().filter(runs).cloned().collect()
+    }
+
+    /// Sends the pending records and log lines, and records long-running steps, so that people can
+    /// see the task's progress.
+    pub fn save_progress(&mut self) {
+        for key in self.running_steps() {
+            if !self.scope(&key).is_recorded
+                && self.scope(&key).started_ms + LONG_STEP_MS < self.now()
+            {
+                self.record(&key, RecordStatus::Running);
+            }
+        }
+        self.save_all();
+    }
+
+    /// Withdraws all open operations inside a record. The server then closes their questions and
+    /// cancels their child tasks.
+    pub fn withdraw_inside(&mut self, key: &str) {
+        let open: Vec<_> = self
+            .records
+            .inside(key)
+            .filter(|record| record.status.is_open())
+            .map(|record| record.key.clone())
+            .collect();
+
+        let now = self.now();
+        for key in open {
+            let record = self.records.change(&key);
+            record.status = RecordStatus::Withdrawn;
+            record.ended_ms = Some(now);
+            self.withdraw_inside(&key);
+        }
+    }
+
+    /// Returns the result in a record, or null if there is no record.
+    pub fn value(&self, key: &str) -> Result<Value, Error> {
+        let unreadable = |error| {
+            Error::fatal(format!(
+                "the recorded result of the step or wait {key} cannot be read: {error}"
+            ))
+        };
+        self.records
+            .get(key)
+            .map_or(Ok(Value::Null), Record::value)
+            .map_err(unreadable)
+    }
+}

@@ -1,0 +1,94 @@
+//! A model of what the server keeps of one task.
+
+use std::collections::BTreeMap;
+
+use serde_json::Value;
+
+use crate::json::{items, text};
+use crate::worker::replay::engine::Replay;
+use crate::worker::replay::outbox::Outbox;
+use crate::worker::replay::records::RecordKind;
+use crate::worker::replay::scope::{MatchBy, OperationIdentity};
+
+/// Of a sleep, or of a step without an id. `name` is as in its key.
+pub fn identity_of(name: &str) -> OperationIdentity {
+    match name.strip_prefix("step:") {
+        Some(label) => OperationIdentity {
+            match_by: MatchBy::Step,
+            ..OperationIdentity::new(RecordKind::Step, name.to_owned(), label, Some("?".into()))
+        },
+        None => OperationIdentity::new(RecordKind::Sleep, name.to_owned(), "", None),
+    }
+}
+
+#[derive(Default)]
+pub struct Server {
+    pub checkpoint: Value,
+    /// By their numbers.
+    pub records: BTreeMap<u64, Value>,
+    /// The log's lines, and how often each one's id has come.
+    pub lines: Vec<(Value, u32)>,
+    pub text: String,
+    final_bytes: usize,
+    attempt: u64,
+}
+
+impl Server {
+    /// A new attempt takes back the output that is not final.
+    pub fn claim(&mut self) -> Replay {
+        self.text.truncate(self.final_bytes);
+        self.attempt += 1;
+        let stored = self
+            .records
+            .values()
+            .map(|record| serde_json::from_value(record.clone()).unwrap());
+        Replay::new(stored.collect(), &self.checkpoint, self.attempt, || 1)
+    }
+
+    /// The task that continues this one. It has the finished records, and an empty stream.
+    pub fn retried(&self) -> Self {
+        let mut records = self.records.clone();
+        records.retain(|_, record| matches!(text(&record["status"]), "completed" | "caught"));
+        for record in records.values_mut() {
+            record["attempt"] = 0.into();
+            record.as_object_mut().unwrap().remove("marks");
+        }
+        Self {
+            records,
+            ..Self::default()
+        }
+    }
+
+    /// Stores and acknowledges the next request, and returns its fields.
+    pub fn receive(&mut self, outbox: &mut Outbox) -> Option<Value> {
+        let (action, request) = outbox.take()?;
+        assert_eq!(action == "renew", request.get("idempotency_key").is_none());
+        self.text.push_str(text(&request["content"]));
+        if request["part"]["type"] == "step" {
+            self.final_bytes = self.text.len();
+        }
+
+        for record in items(&request["records"]) {
+            self.records
+                .insert(record["number"].as_u64().unwrap(), record.clone());
+        }
+
+        for line in items(&request["logs"]) {
+            match self
+                .lines
+                .iter()
+                .position(|(known, _)| known["id"] == line["id"])
+            {
+                Some(place) => self.lines[place].1 += 1,
+                None => self.lines.push((line.clone(), 1)),
+            }
+        }
+
+        outbox.acknowledge();
+        Some(request)
+    }
+
+    pub fn drain(&mut self, outbox: &mut Outbox) -> Vec<Value> {
+        std::iter::from_fn(|| self.receive(outbox)).collect()
+    }
+}

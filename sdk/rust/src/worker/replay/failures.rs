@@ -1,0 +1,227 @@
+//! Tracks the operations that have failed, and decides which of them the next try runs again. This
+//! module does no I/O.
+//!
+//! A *scope* is the handler or one of its steps. Its *mark* is the operation up to which its output
+//! is already in the stream, so a failure may have to move that mark back.
+
+use std::collections::{BTreeSet, HashMap, HashSet};
+
+use super::records::{ROOT, Record, RecordKind, RecordStatus, Records, key_stem};
+use crate::error::Error;
+
+struct Failure {
+    key: String,
+    parent: String,
+    error: Error,
+    /// How many operations had begun when the handler got the error.
+    ended_at: Option<usize>,
+}
+
+#[derive(Default)]
+pub struct Failures {
+    failures: Vec<Failure>,
+    /// The failed operations that have not ended yet, with their indexes in `failures`.
+    unfinished: HashMap<String, usize>,
+    /// The keys of all operations, in the order in which they began.
+    begun: Vec<String>,
+    /// The index of each key in `begun`.
+    begin_indexes: HashMap<String, usize>,
+    /// For each scope, the number of operations that had begun when it last wrote output.
+    last_writes: HashMap<String, usize>,
+}
+
+fn is_inside(key: &str, outer: &str) -> bool {
+    key.strip_prefix(outer)
+        .is_some_and(|rest| rest.starts_with('/'))
+}
+
+/// Returns the name that repetitions of an operation share. An operation with the same name as a
+/// failed one is another iteration of a loop, and not a compensation.
+fn repetition_name(record: &Record) -> String {
+    if record.kind == RecordKind::Call {
+        format!("call {}", record.name)
+    } else {
+        key_stem(&record.key).to_owned()
+    }
+}
+
+impl Failures {
+    pub fn record_begin(&mut self, key: &str) {
+        self.begin_indexes.insert(key.to_owned(), self.begun.len());
+        self.begun.push(key.to_owned());
+    }
+
+    pub fn record_write(&mut self, key: &str) {
+        self.last_writes.insert(key.to_owned(), self.begun.len());
+    }
+
+    pub fn record_end(&mut self, key: &str) {
+        if let Some(index) = self.unfinished.remove(key) {
+            self.failures[index].ended_at = Some(self.begun.len());
+        }
+    }
+
+    pub fn add(&mut self, key: &str, parent: &str, error: &Error) {
+        self.unfinished.insert(key.to_owned(), self.failures.len());
+        self.failures.push(Failure {
+            key: key.to_owned(),
+            parent: parent.to_owned(),
+            error: error.clone(),
+            ended_at: None,
+        });
+    }
+
+    /// Prepares the next try of the scope `outer`, which failed with `cause`. The failed steps that
+    /// the scope did not handle will run again, and the code after them may take another path.
+    /// Returns the keys of those steps, starting with the steps that raised `cause`.
+    pub fn prepare_retry(
+        &mut self,
+        records: &mut Records,
+        cause: &Error,
+        outer: &str,
+        is_replaying: bool,
+    ) -> Vec<String> {
+        let blamed = self.take_blamed(cause, outer);
+        let mut moved = BTreeSet::from([outer.to_owned()]);
+        for Failure { key, parent, .. } in &blamed {
+            let record = records.change(key);
+            record.status = RecordStatus::Failed;
+
+            // A failed child's part stays in the stream, because the next try finds the same child.
+            if record.kind != RecordKind::Call {
+                self.move_mark_back(
+                    records,
+                    parent,
+                    self.begin_indexes.get(key).copied().unwrap_or(usize::MAX),
+                );
+                moved.insert(parent.clone());
+            }
+        }
+
+        if outer == ROOT {
+            self.flag_cleanup(records, &blamed);
+        }
+
+        // The operations after the last write may be the error handling, which the next try need
+        // not reach.
+        if let Some(index) = self.last_writes.remove(outer) {
+            self.move_mark_back(records, outer, index);
+        } else if !is_replaying {
+            records.marks.remove(outer);
+        }
+
+        // Output marks that were moved back belong to no operation's record, so they are stored in
+        // the handler's own record.
+        if !records.all().is_empty() {
+            let own = records.change(ROOT);
+            own.kind = RecordKind::Handler;
+            moved.extend(
+                own.marks
+                    .take()
+                    .into_iter()
+                    .flat_map(|marks| marks.scopes.into_keys()),
+            );
+
+            // A completed step never runs again, and its marks would make this record grow with
+            // every retry.
+            moved.retain(|key| {
+                records
+                    .get(key)
+                    .is_none_or(|record| record.status != RecordStatus::Completed)
+            });
+            records.set_marks(ROOT, &Vec::from_iter(moved));
+        }
+
+        blamed.into_iter().map(|failure| failure.key).collect()
+    }
+
+    /// Removes all failures inside `outer`, and returns those that caused `outer` to fail.
+    fn take_blamed(&mut self, cause: &Error, outer: &str) -> Vec<Failure> {
+        let inside: Vec<_> = self
+            .failures
+            .extract_if(.., |failure| is_inside(&failure.key, outer))
+            .collect();
+        let unfinished = self
+            .failures
+            .iter()
+            .enumerate()
+            .filter(|(_, failure)| failure.ended_at.is_none());
+        self.unfinished = unfinished
+            .map(|(index, failure)| (failure.key.clone(), index))
+            .collect();
+
+        // Earlier steps may have failed with an equal error that was handled. Only the last such
+        // step counts, together with the steps inside it.
+        let last = inside
+            .iter()
+            .rfind(|failure| failure.error == *cause)
+            .map(|failure| failure.key.clone());
+        let is_cause = |Failure { key, error, .. }: &Failure| {
+            error == cause
+                && last
+                    .as_ref()
+                    .is_some_and(|last| key == last || is_inside(key, last))
+        };
+
+        let (mut blamed, others): (Vec<_>, Vec<_>) = inside.into_iter().partition(is_cause);
+        blamed.extend(
+            others
+                .into_iter()
+                .filter(|failure| failure.ended_at.is_none_or(|at| at == self.begun.len())),
+        );
+        blamed
+    }
+
+    /// Flags the steps and calls that completed after a blamed failure, because they may have
+    /// undone earlier work.
+    fn flag_cleanup(&self, records: &mut Records, blamed: &[Failure]) {
+        let peers: HashSet<_> = blamed
+            .iter()
+            .filter_map(|failure| records.get(&failure.key))
+            .map(repetition_name)
+            .collect();
+
+        // The first failure is tracked for each enclosing scope, because operations that begin in
+        // other scopes belong to parallel branches.
+        let mut first_failures = HashMap::new();
+        for (record, at) in blamed
+            .iter()
+            .filter_map(|failure| records.get(&failure.key).zip(failure.ended_at))
+        {
+            first_failures
+                .entry(record.parent)
+                .and_modify(|first: &mut usize| *first = at.min(*first))
+                .or_insert(at);
+        }
+
+        for (index, key) in self.begun.iter().enumerate() {
+            let Some(record) = records.get(key) else {
+                continue;
+            };
+
+            let has_effect = record.status == RecordStatus::Completed
+                && matches!(record.kind, RecordKind::Step | RecordKind::Call);
+            let is_later = first_failures
+                .get(&record.parent)
+                .is_some_and(|first| index >= *first);
+            if has_effect
+                && is_later
+                && !record.cleanup
+                && !peers.contains(&repetition_name(record))
+            {
+                records.change(key).cleanup = true;
+            }
+        }
+    }
+
+    fn move_mark_back(&self, records: &mut Records, scope: &str, index: usize) {
+        if let Some(mark) = records.marks.get_mut(scope)
+            && self.begin_indexes.get(mark).is_some_and(|at| *at >= index)
+            && let Some(earlier) = self.begun[index..]
+                .iter()
+                .find(|begun| is_inside(begun, scope))
+        {
+            mark.clone_from(earlier);
+        }
+    }
+}

@@ -1,0 +1,555 @@
+//! Orders the operations in a race's branches by their stored times, so that a replay picks the
+//! same winner. This module does no I/O.
+//!
+//! A worker that resumes a task late may find that several waits are already over. In this example,
+//! the worker resumes at second 100:
+//!
+//! ```text
+//! paid:      receive("paid"), stored at second 3;  step("ship")
+//! too_late:  sleep, which ends at second 15;       step("cancel")
+//! ```
+//!
+//! Each branch has a virtual *clock*. An operation is *held* while a *rival*, which is an operation
+//! in another branch, may still end earlier. Here `receive` continues first, and sets its branch's
+//! clock to second 3. That clock runs while "ship" runs, and the sleep ends only if the clock
+//! reaches second 15. `docs/replay-contract.md` specifies the rules.
+
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeSet, HashMap};
+
+use super::records::{Record, RecordKind, RecordStatus, Records};
+
+/// A clock pauses for this long after a wait, so that the time taken by the code before the next
+/// operation does not decide a close race.
+const PAUSE_MS: u64 = 100;
+/// The longer pause for a branch whose wait tied with a rival's wait, because both were over before
+/// they began.
+const HEAD_START_MS: u64 = 2_000;
+/// How long a branch may take to reach its first wait, and still count as having waited from the
+/// start.
+const START_MS: u64 = 1_000;
+
+/// A point in the order of a race.
+#[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct RacePosition {
+    pub time: u64,
+    /// The stored time of the branch's last wait. This field and the event's `number` break ties.
+    stored: u64,
+    number: u64,
+}
+
+/// The virtual time that a branch has reached. It is behind the real time if the worker resumed
+/// late.
+#[derive(Clone, Copy, Default)]
+pub struct BranchClock {
+    position: RacePosition,
+    /// The real time at which the clock starts to run.
+    runs_from: u64,
+    /// Whether the clock jumps to the real time at `runs_from`, because no record shows what the
+    /// branch did before.
+    pub jumps: bool,
+    has_waited: bool,
+    /// Whether no step or race has begun since the last wait.
+    follows_wait: bool,
+    /// The virtual time to which a wait or a record last set the clock.
+    origin: u64,
+    /// The real time since which the branch's code has been running.
+    since: u64,
+    /// If the branch's last wait was a timer, the real time at which that timer was set.
+    /// Otherwise 0.
+    timer_set_at: u64,
+    /// The end of a wait outside the race, which the branch may have been awaiting. It is used only
+    /// while `jumps` is true.
+    outside_end: Option<u64>,
+}
+
+/// The pause between two tries of a step. It takes real time, during which the step's clock runs.
+#[derive(Clone, Copy)]
+pub struct StepBackoff {
+    /// The end of the backoff on the step's clock.
+    pub at: u64,
+    /// The end of the backoff in real time.
+    pub until: u64,
+    /// The real time at which the step began.
+    pub since: u64,
+}
+
+impl BranchClock {
+    fn starting(position: RacePosition, runs_from: u64) -> Self {
+        Self {
+            position,
+            runs_from,
+            origin: position.time,
+            since: runs_from,
+            ..Self::default()
+        }
+    }
+
+    fn at(time: u64, runs_from: u64) -> Self {
+        Self::starting(
+            RacePosition {
+                time,
+                stored: time,
+                number: 0,
+            },
+            runs_from,
+        )
+    }
+
+    fn read(&self, now: u64) -> RacePosition {
+        let Some(elapsed) = now.checked_sub(self.runs_from) else {
+            return self.position;
+        };
+
+        RacePosition {
+            time: if self.jumps {
+                now
+            } else {
+                self.position.time + elapsed
+            },
+            ..self.position
+        }
+    }
+}
+
+/// An open operation inside a race, or the race itself.
+#[derive(Default)]
+pub struct RaceOperation {
+    pub kind: RecordKind,
+    pub clock: BranchClock,
+    /// The position at which the operation ends or its function starts, once that is known.
+    pub end: Option<RacePosition>,
+    /// Whether the operation is waiting for its rivals.
+    pub is_held: bool,
+    /// The real time at which the server was last asked about this operation's wait.
+    pub checked_at: u64,
+    pub backoff: Option<StepBackoff>,
+    is_timer: bool,
+    is_restored: bool,
+    /// Whether the operation's function has ended. Its clock keeps running while its record is
+    /// being stored.
+    is_committing: bool,
+    parent: Option<String>,
+    inner: BTreeSet<String>,
+    is_wait: bool,
+    /// A wait cannot end before this time, even if its event was stored earlier.
+    began: u64,
+}
+
+impl RaceOperation {
+    /// Returns the position at which this operation's wait ends, given the stored time and number
+    /// of its event.
+    pub fn wait_end_position(&self, stored: u64, number: u64) -> RacePosition {
+        RacePosition {
+            time: stored.max(self.began),
+            stored,
+            number,
+        }
+    }
+
+    /// Returns the position for the start of a step or the end of a branch.
+    pub fn position(&self, now: u64) -> RacePosition {
+        if let Some(end) = self.end {
+            return end;
+        }
+        if !self.clock.jumps {
+            return self.clock.read(now);
+        }
+
+        let time = match self.clock.outside_end {
+            Some(outside_end) if now < self.clock.runs_from => outside_end,
+            _ => now,
+        };
+        BranchClock::at(time, now).read(now)
+    }
+
+    /// Starts waiting for the rivals. For a timer, `timer_set_at` is the real time at which it was
+    /// set.
+    pub fn hold(&mut self, end: RacePosition, timer_set_at: Option<u64>) {
+        self.end = Some(end);
+        self.is_held = true;
+        self.is_timer = timer_set_at.is_some();
+        self.backoff = None;
+        // A timer that directly follows a wait only extends that wait, so it does not count as a
+        // new timer.
+        if self.is_wait && !(self.is_timer && self.clock.follows_wait) {
+            self.clock.timer_set_at = timer_set_at.unwrap_or(0);
+        }
+    }
+
+    /// A timer that directly follows a wait counts from the end of that wait, however late the
+    /// worker is.
+    pub fn timer_start(&self, now: u64) -> u64 {
+        let reached = self.clock.read(now).time;
+        if self.clock.follows_wait && now > reached + PAUSE_MS {
+            reached
+        } else {
+            now
+        }
+    }
+
+    /// Returns whether this branch may catch up on its lag behind real time before the `held` rival
+    /// continues. Its code has been running since the real time `since`.
+    fn lag_counts(&self, held: &Self, since: u64) -> bool {
+        // Lag that arose before the rival's timer was set has not used up any of that timer's
+        // duration.
+        self.clock.origin + START_MS >= held.clock.timer_set_at
+            && (held.is_timer || held.end.is_some_and(|end| end.time < since))
+    }
+
+    /// Returns the real time until which this step's backoff delays the `held` rival, if it does.
+    fn backoff_holds_until(&self, held: &Self) -> Option<u64> {
+        let (StepBackoff { at, until, since }, end) = self.backoff.zip(held.end)?;
+        (at < end.time && self.lag_counts(held, since)).then(|| until.saturating_add(end.time - at))
+    }
+
+    /// Returns how long this operation delays the `held` rival. `u64::MAX` means until this
+    /// operation changes.
+    ///
+    /// `may_be_over` is `Some` while this operation waits, and is true if the wait may have ended.
+    /// `is_replaying` means that the branch may still reach operations that ended long ago.
+    pub fn delay_ms(
+        &self,
+        held: &Self,
+        now: u64,
+        may_be_over: Option<bool>,
+        is_replaying: bool,
+    ) -> u64 {
+        let until_it_changes = |holds: bool| if holds { u64::MAX } else { 0 };
+        let Some(end) = held.end else { return 0 };
+        let is_committing_step = self.is_committing && self.kind == RecordKind::Step;
+        if let Some(own_end) = self.end
+            && !is_committing_step
+        {
+            return until_it_changes(own_end < end);
+        }
+
+        if let Some(until) = self.backoff_holds_until(held).filter(|until| *until > now) {
+            return until - now;
+        }
+        if self.is_wait || may_be_over.is_some() {
+            return until_it_changes(may_be_over != Some(false) && self.began <= end.time);
+        }
+
+        let BranchClock {
+            position,
+            runs_from,
+            jumps,
+            since,
+            ..
+        } = self.clock;
+        if self.clock.read(now) >= end || !(is_replaying || self.lag_counts(held, since)) {
+            return 0;
+        }
+
+        let left_ms = if jumps {
+            0
+        } else {
+            end.time.saturating_sub(position.time)
+        };
+        runs_from
+            .saturating_add(left_ms)
+            .saturating_add(1)
+            .saturating_sub(now)
+    }
+
+    /// Restores the end of an operation that an earlier attempt finished. A restored operation wins
+    /// every tie.
+    pub fn restore(&mut self, record: &Record) {
+        let position = RacePosition {
+            time: record.state.at.or(record.ended_ms).unwrap_or(self.began),
+            ..RacePosition::default()
+        };
+        self.end = Some(position);
+        self.clock = BranchClock::starting(position, 0);
+        self.is_restored = true;
+        // In a retry, a timer that follows a wait inherited from the original task starts from the
+        // beginning.
+        self.is_wait &= record.attempt > 0;
+    }
+}
+
+const fn has_function(kind: RecordKind) -> bool {
+    matches!(
+        kind,
+        RecordKind::Step | RecordKind::Branch | RecordKind::Race
+    )
+}
+
+/// Returns the earliest start of the finished or waiting operations inside a record. A replay does
+/// not restart those operations.
+fn first_start(records: &Records, key: &str, now: u64) -> u64 {
+    records.inside(key).fold(now, |first, record| {
+        if record.status.is_finished() || record.status == RecordStatus::Waiting {
+            first.min(record.started_ms)
+        } else if has_function(record.kind) {
+            first_start(records, &record.key, first)
+        } else {
+            first
+        }
+    })
+}
+
+/// The open races and the open operations in them, by their keys.
+#[derive(Default)]
+pub struct RaceOperations(HashMap<String, RaceOperation>);
+
+impl RaceOperations {
+    pub fn get(&self, key: &str) -> Option<&RaceOperation> {
+        self.0.get(key)
+    }
+
+    pub fn get_mut(&mut self, key: &str) -> Option<&mut RaceOperation> {
+        self.0.get_mut(key)
+    }
+
+    /// Adds an operation that is beginning, unless it is outside every race.
+    pub fn join(&mut self, parent: &str, kind: RecordKind, key: &str, records: &Records, now: u64) {
+        let outer = self.0.get_mut(parent);
+        if outer.is_none() && kind != RecordKind::Race {
+            return;
+        }
+
+        let record = records.get(key);
+        let is_empty = records.inside(key).next().is_none();
+        let mut clock = match outer.as_ref().map(|outer| outer.clock) {
+            None => BranchClock::at(first_start(records, key, now), now),
+            Some(BranchClock { position, .. })
+                if kind == RecordKind::Branch && is_empty && records.get(parent).is_some() =>
+            {
+                BranchClock {
+                    jumps: true,
+                    ..BranchClock::starting(position, now + START_MS)
+                }
+            }
+            // The step was interrupted, and the time since then counts against its branch.
+            Some(_)
+                if kind == RecordKind::Step
+                    && is_empty
+                    && record.is_some_and(|record| record.status != RecordStatus::Waiting) =>
+            {
+                BranchClock::at(now, now)
+            }
+            Some(clock) => clock,
+        };
+
+        // The work inside a step or an inner race begins only now, so its timers count from now
+        // too.
+        clock.follows_wait &= !has_function(kind)
+            && outer
+                .as_ref()
+                .is_none_or(|outer| outer.kind != RecordKind::Step);
+        let parent = outer.map(|outer| {
+            outer.inner.insert(key.to_owned());
+            parent.to_owned()
+        });
+
+        let reached = clock.read(now).time;
+        let began = if reached > clock.position.time + START_MS {
+            reached
+        } else {
+            clock.position.time
+        };
+
+        let mut operation = RaceOperation {
+            kind,
+            clock,
+            parent,
+            is_wait: !has_function(kind),
+            began,
+            ..RaceOperation::default()
+        };
+
+        let is_over = |record: &&Record| {
+            record.status.is_finished()
+                || (kind, record.status) == (RecordKind::Call, RecordStatus::Failed)
+        };
+        if let Some(record) = record.filter(is_over)
+            && operation.parent.is_some()
+        {
+            operation.restore(record);
+        }
+
+        self.0.insert(key.to_owned(), operation);
+    }
+
+    /// Returns an operation's rivals: the innermost open operations of the other branches, in every
+    /// race that encloses it.
+    pub fn rivals<'a>(&'a self, mut key: &'a str) -> Vec<(&'a str, &'a RaceOperation)> {
+        let mut open: Vec<&String> = Vec::new();
+        let mut rivals = Vec::new();
+        while let Some((parent, outer)) = self
+            .get(key)
+            .and_then(|own| self.0.get_key_value(own.parent.as_ref()?))
+        {
+            if outer.kind == RecordKind::Race {
+                open.extend(outer.inner.iter().filter(|branch| *branch != key));
+            }
+            key = parent;
+        }
+
+        while let Some((key, rival)) = open.pop().and_then(|key| self.0.get_key_value(key)) {
+            if rival.end.is_some() || rival.inner.is_empty() {
+                rivals.push((key.as_str(), rival));
+            } else {
+                open.extend(&rival.inner);
+            }
+        }
+
+        rivals
+    }
+
+    /// Returns whether an operation is held at least until a rival's backoff ends, so that its task
+    /// may be parked.
+    pub fn awaits_backoff(&self, key: &str) -> bool {
+        // Parking would repeat a branch's own code, and would fail the task if a question has
+        // expired.
+        let may_park = |held: &&RaceOperation| {
+            held.is_held
+                && matches!(
+                    held.kind,
+                    RecordKind::Sleep | RecordKind::Event | RecordKind::Call
+                )
+        };
+        self.get(key).filter(may_park).is_some_and(|held| {
+            self.rivals(key)
+                .iter()
+                .any(|(_, rival)| rival.backoff_holds_until(held).is_some())
+        })
+    }
+
+    /// Records that a wait outside the race has ended. A branch that has no operations yet, and
+    /// continues right afterwards, is assumed to have awaited that wait.
+    pub fn record_outside_end(&mut self, stored: u64, now: u64) {
+        for RaceOperation {
+            kind, clock, inner, ..
+        } in self.0.values_mut()
+        {
+            if *kind == RecordKind::Branch && clock.jumps && inner.is_empty() {
+                clock.outside_end = Some(stored.max(clock.position.time));
+                clock.runs_from = now + START_MS;
+            }
+        }
+    }
+
+    /// Records the end of an operation, and returns the time on its clock, which is stored in its
+    /// record.
+    pub fn finish(&mut self, key: &str, now: u64) -> Option<u64> {
+        let operation = self
+            .get_mut(key)
+            .filter(|operation| operation.parent.is_some())?;
+        let BranchClock {
+            follows_wait,
+            jumps,
+            ..
+        } = operation.clock;
+        operation.is_committing = has_function(operation.kind)
+            && (operation.kind == RecordKind::Step || !(follows_wait || jumps));
+        Some(operation.end.insert(operation.position(now)).time)
+    }
+
+    /// Restarts an operation's clock from the position at which it ended.
+    pub fn resume(&mut self, key: &str, now: u64, has_waited: bool) {
+        let Some(end) = self.get(key).and_then(|operation| operation.end) else {
+            return;
+        };
+
+        let ties = |(_, rival): &(&str, &RaceOperation)| {
+            rival.end.is_some_and(|other| other.time == end.time)
+        };
+        let is_tied = has_waited && end.stored < end.time && self.rivals(key).iter().any(ties);
+        let Some(operation) = self.get_mut(key) else {
+            return;
+        };
+
+        let clock = operation.clock;
+        operation.end = None;
+        let restarted = |pause_ms: u64| BranchClock {
+            timer_set_at: clock.timer_set_at,
+            ..BranchClock::starting(end, now + pause_ms)
+        };
+
+        let pause_ms = if operation.kind == RecordKind::Step {
+            0
+        } else {
+            PAUSE_MS
+        };
+        operation.clock = if !has_waited && (clock.jumps || operation.is_restored) {
+            BranchClock {
+                follows_wait: clock.follows_wait,
+                ..restarted(pause_ms)
+            }
+        } else if operation.is_committing {
+            BranchClock {
+                position: clock.read(now),
+                runs_from: now.max(clock.runs_from),
+                ..clock
+            }
+        } else if !has_waited {
+            BranchClock {
+                position: end,
+                runs_from: (now + pause_ms).max(clock.runs_from),
+                ..clock
+            }
+        } else if !operation.is_wait {
+            // A pause after each backoff would slow the clock of a step that polls.
+            restarted(0)
+        } else if clock.has_waited && end.stored <= clock.position.time {
+            // Without this, a branch that works through a backlog of events would stop its clock.
+            BranchClock {
+                follows_wait: true,
+                ..clock
+            }
+        } else {
+            BranchClock {
+                has_waited: true,
+                follows_wait: true,
+                ..restarted(if is_tied { HEAD_START_MS } else { PAUSE_MS })
+            }
+        };
+    }
+
+    /// Removes an operation. Unless the operation was interrupted, the enclosing operation takes
+    /// over its clock.
+    pub fn leave(&mut self, key: &str, now: u64) {
+        let Some(&RaceOperation {
+            end,
+            is_held,
+            is_wait,
+            ..
+        }) = self.get(key)
+        else {
+            return;
+        };
+
+        self.resume(key, now, is_wait);
+        let Some(RaceOperation {
+            parent: Some(parent),
+            mut clock,
+            kind,
+            ..
+        }) = self.0.remove(key)
+        else {
+            return;
+        };
+
+        let Some(outer) = self.get_mut(&parent) else {
+            return;
+        };
+
+        outer.inner.remove(key);
+        if end.is_none() || is_held {
+            return;
+        }
+
+        clock.follows_wait &= kind != RecordKind::Step;
+        if outer.kind == RecordKind::Race {
+            outer.end = end;
+            outer.clock = clock;
+        } else if clock.position.time >= outer.clock.position.time {
+            outer.clock = clock;
+        }
+    }
+}

@@ -1,0 +1,397 @@
+//! A task's step records, each of which stores the progress of one operation. This module holds
+//! both the records of earlier attempts and the changes that are still to be sent. It does no I/O.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+
+use super::outbox::Part;
+use crate::error::{Error, Result};
+
+/// The key of the handler's own scope.
+pub const ROOT: &str = "";
+/// The key prefix of the record that names a child created by `Task::start`. No operation has such
+/// a key.
+pub const STARTED_KEY_PREFIX: &str = "/started:";
+/// Every record that this library creates names this language, because a retry may keep any subset
+/// of the records.
+pub const LANGUAGE: &str = "Rust";
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum RecordKind {
+    #[default]
+    Step,
+    Question,
+    Approval,
+    Call,
+    Sleep,
+    Message,
+    Event,
+    Race,
+    Branch,
+    Handler,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum RecordStatus {
+    Pending,
+    #[default]
+    Running,
+    Waiting,
+    Completed,
+    Caught,
+    Failed,
+    Withdrawn,
+}
+
+impl RecordStatus {
+    /// Returns whether a replay uses the record's outcome instead of running its operation.
+    pub fn is_finished(self) -> bool {
+        matches!(self, Self::Completed | Self::Caught)
+    }
+
+    pub fn is_open(self) -> bool {
+        matches!(self, Self::Running | Self::Waiting)
+    }
+}
+
+fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
+}
+
+/// The `state` field of a record, which only the library reads.
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct RecordState {
+    /// The language of a stored record. Only `Records::take_pending` writes it.
+    #[serde(skip_serializing)]
+    pub language: Option<String>,
+    /// Whether `result` is JSON text.
+    #[serde(skip_serializing_if = "is_default")]
+    pub as_text: bool,
+    /// Whether operations with this name can begin in a varying order. See `RecordMatcher`.
+    #[serde(skip_serializing_if = "is_default")]
+    pub unordered: bool,
+    /// The end of a sleep, a backoff or the wait for an event.
+    #[serde(skip_serializing_if = "is_default")]
+    pub until: u64,
+    /// In a race, the time on the branch's clock at which the operation or its backoff ends.
+    #[serde(skip_serializing_if = "is_default")]
+    pub at: Option<u64>,
+    /// The number of failures that count against the step's `retries` option.
+    #[serde(skip_serializing_if = "is_default")]
+    pub failures: u32,
+    /// Whether the step has no retries left.
+    #[serde(skip_serializing_if = "is_default")]
+    pub exhausted: bool,
+    /// The step's error as JSON text, from which a replay recreates the error.
+    #[serde(skip_serializing_if = "is_default")]
+    pub thrown: String,
+    /// The number of parts at the start of a failed step's `output` that are final in the stream.
+    #[serde(rename = "final", skip_serializing_if = "is_default")]
+    pub final_parts: usize,
+    #[serde(skip_serializing_if = "is_default")]
+    pub output_omitted: bool,
+    #[serde(skip_serializing_if = "is_default")]
+    pub idempotency_key: Option<String>,
+    /// The earlier ids of a question that was withdrawn and asked again. The server does not allow
+    /// reusing them.
+    #[serde(skip_serializing_if = "is_default")]
+    pub former_ids: Vec<String>,
+    /// The id of a steering message.
+    #[serde(skip_serializing_if = "is_default")]
+    pub message: Option<String>,
+    /// For a streamed call, the length and the digest of the child's text that is final in this
+    /// task's stream.
+    #[serde(skip_serializing_if = "is_default")]
+    pub relayed_text: Option<(usize, String)>,
+    /// For a child of a `map`, the digest of the capability and the agreement, which its key omits.
+    #[serde(skip_serializing_if = "is_default")]
+    pub variant: Option<String>,
+    /// For a child of a `map`, the number of the batch in which the handler received its result.
+    #[serde(skip_serializing_if = "is_default")]
+    pub pull: u32,
+    /// For a streamed call, the child's sequence number up to which its output is final in this
+    /// task's stream.
+    #[serde(skip_serializing_if = "is_default")]
+    pub relayed: u64,
+    /// For a streamed call, the child's sequence number at its latest known restart.
+    #[serde(skip_serializing_if = "is_default")]
+    pub restart: u64,
+    /// The text of a finished child. Only records from a legacy checkpoint have it.
+    #[serde(skip_serializing_if = "is_default")]
+    pub text: Option<String>,
+}
+
+/// Output marks. A scope's mark is the key of the operation at which the scope's final output ends.
+/// If several records have a mark for one scope, the highest `at` wins.
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Marks {
+    at: u32,
+    pub scopes: BTreeMap<String, Option<String>>,
+}
+
+/// A step record. `docs/replay-contract.md` describes the fields.
+#[derive(Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Record {
+    pub number: u32,
+    pub revision: u32,
+    pub key: String,
+    pub kind: RecordKind,
+    pub name: String,
+    pub status: RecordStatus,
+    #[serde(skip_serializing_if = "is_default")]
+    pub parent: Option<u32>,
+    #[serde(skip_serializing_if = "is_default")]
+    pub digest: Option<String>,
+    pub tries: u32,
+    pub attempt: u64,
+    pub started_ms: u64,
+    #[serde(skip_serializing_if = "is_default")]
+    pub ended_ms: Option<u64>,
+    pub began: u32,
+    #[serde(skip_serializing_if = "is_default")]
+    pub order: Option<u32>,
+    #[serde(skip_serializing_if = "is_default")]
+    pub question: Option<String>,
+    #[serde(skip_serializing_if = "is_default")]
+    pub child: Option<String>,
+    #[serde(skip_serializing_if = "is_default")]
+    pub event: Option<u64>,
+    #[serde(skip_serializing_if = "is_default")]
+    pub left_behind: bool,
+    #[serde(skip_serializing_if = "is_default")]
+    pub cleanup: bool,
+    #[serde(skip_serializing_if = "is_default")]
+    pub error: Value,
+    /// Set once the record's output is final in the stream.
+    #[serde(skip_serializing_if = "is_default")]
+    pub marks: Option<Marks>,
+    #[serde(skip_serializing_if = "is_default")]
+    pub state: RecordState,
+    #[serde(skip_serializing_if = "is_default")]
+    pub output: Vec<Part>,
+    #[serde(skip_serializing_if = "is_default")]
+    pub result: Value,
+}
+
+/// A result that is nested deeper than this is stored as text. The server accepts 64 levels,
+/// including those of the request around the record.
+const DEPTH_MAX: usize = 40;
+/// The maximum depth of any other value, around which a request adds up to five levels.
+const LEVELS_MAX: usize = 59;
+
+fn is_deeper_than(value: &Value, levels: usize) -> bool {
+    match value {
+        Value::Array(items) => {
+            levels == 0 || items.iter().any(|item| is_deeper_than(item, levels - 1))
+        }
+        Value::Object(fields) => {
+            levels == 0 || fields.values().any(|item| is_deeper_than(item, levels - 1))
+        }
+        _ => false,
+    }
+}
+
+/// Rejects JSON that is nested too deeply. Use it for values that are sent later or in a batch,
+/// where the server's error would not reach the handler.
+pub fn checked_depth(what: &str, value: Value) -> Result<Value> {
+    if is_deeper_than(&value, LEVELS_MAX) {
+        return Err(Error::fatal(format!(
+            "{what} must not nest deeper than {LEVELS_MAX} levels"
+        )));
+    }
+    Ok(value)
+}
+
+impl Record {
+    pub fn complete(&mut self, result: Value) {
+        self.status = RecordStatus::Completed;
+        self.state.as_text = is_deeper_than(&result, DEPTH_MAX);
+        self.result = if self.state.as_text {
+            result.to_string().into()
+        } else {
+            result
+        };
+    }
+
+    pub fn value(&self) -> serde_json::Result<Value> {
+        match self.result.as_str() {
+            Some(json) if self.state.as_text => json.parse(),
+            _ => Ok(self.result.clone()),
+        }
+    }
+}
+
+/// Returns a key without its `#N` suffix. Operations with the same name in one scope share this
+/// stem.
+pub fn key_stem(key: &str) -> &str {
+    key.rsplit_once('#').map_or(key, |(stem, _)| stem)
+}
+
+#[derive(Default)]
+pub struct Records {
+    /// The output marks: for each scope's key, the key of the operation at which that scope's final
+    /// output ends.
+    pub marks: HashMap<String, String>,
+    /// The number of operations that have ended, which is also the `order` of the latest.
+    pub last_order: u32,
+    /// The keys of the records that an older library wrote. They never get a `language`, so that
+    /// every later replay recognises them too.
+    pub legacy_keys: HashSet<String>,
+    all: Vec<Record>,
+    /// This map and the following collections contain indexes into `all`.
+    by_key: HashMap<String, usize>,
+    by_parent: HashMap<String, Vec<usize>>,
+    by_stem: HashMap<String, Vec<usize>>,
+    pending: BTreeSet<usize>,
+    revision: u32,
+    last_number: u32,
+}
+
+impl Records {
+    /// `stored` must be sorted by record number.
+    pub fn new(stored: Vec<Record>, marks: HashMap<String, String>) -> Self {
+        let mut records = Self {
+            marks,
+            ..Self::default()
+        };
+        let mut written: Vec<&Marks> = stored
+            .iter()
+            .filter_map(|record| record.marks.as_ref())
+            .collect();
+        written.sort_by_key(|marks| marks.at);
+
+        for (scope, mark) in written.into_iter().flat_map(|marks| &marks.scopes) {
+            match mark {
+                Some(mark) => records.marks.insert(scope.clone(), mark.clone()),
+                None => records.marks.remove(scope),
+            };
+        }
+
+        let keys: HashMap<_, _> = stored
+            .iter()
+            .map(|record| (Some(record.number), record.key.clone()))
+            .collect();
+
+        for record in stored {
+            if record.state.language.is_none() {
+                records.legacy_keys.insert(record.key.clone());
+            }
+            records.revision = records.revision.max(record.revision);
+            records.last_order = records.last_order.max(record.order.unwrap_or(0));
+            let parent = keys.get(&record.parent).map_or(ROOT, String::as_str);
+            records.add(record, parent);
+        }
+
+        records
+    }
+
+    pub fn all(&self) -> &[Record] {
+        &self.all
+    }
+
+    pub fn has_pending(&self) -> bool {
+        !self.pending.is_empty()
+    }
+
+    pub fn get(&self, key: &str) -> Option<&Record> {
+        self.by_key.get(key).map(|index| &self.all[*index])
+    }
+
+    /// The records directly inside a scope.
+    pub fn inside(&self, key: &str) -> impl Iterator<Item = &Record> + use<'_> {
+        self.by_parent
+            .get(key)
+            .into_iter()
+            .flatten()
+            .map(|index| &self.all[*index])
+    }
+
+    pub fn with_stem(&self, stem: &str) -> impl Iterator<Item = &Record> + use<'_> {
+        self.by_stem
+            .get(stem)
+            .into_iter()
+            .flatten()
+            .map(|index| &self.all[*index])
+    }
+
+    /// Stores the current output marks of these scopes in a record.
+    pub fn set_marks(&mut self, key: &str, scopes: &[String]) {
+        let scopes = scopes
+            .iter()
+            .map(|scope| (scope.clone(), self.marks.get(scope).cloned()))
+            .collect();
+        self.change(key).marks = Some(Marks {
+            at: self.revision + 1,
+            scopes,
+        });
+    }
+
+    /// Returns an existing record, or the handler's own record, for changing. It is sent with the
+    /// next commit.
+    pub fn change(&mut self, key: &str) -> &mut Record {
+        self.put(key, ROOT)
+    }
+
+    /// Like [`Self::change`], but creates the record inside `parent` if it does not exist.
+    pub fn put(&mut self, key: &str, parent: &str) -> &mut Record {
+        let index = self.by_key.get(key).copied().unwrap_or_else(|| {
+            let number = if key == ROOT { 0 } else { self.last_number + 1 };
+            let parent_number = if parent == ROOT {
+                None
+            } else {
+                self.get(parent).map(|record| record.number)
+            };
+            let record = Record {
+                number,
+                key: key.to_owned(),
+                parent: parent_number,
+                ..Record::default()
+            };
+            self.add(record, parent)
+        });
+
+        self.revision += 1;
+        self.pending.insert(index);
+        self.all[index].revision = self.revision;
+        &mut self.all[index]
+    }
+
+    pub fn take_pending(&mut self) -> Vec<Value> {
+        let with_language = |index: usize| {
+            let mut record = json!(self.all[index]);
+            if !self.legacy_keys.contains(&self.all[index].key) {
+                record["state"]["language"] = LANGUAGE.into();
+            }
+            record
+        };
+        std::mem::take(&mut self.pending)
+            .into_iter()
+            .map(with_language)
+            .collect()
+    }
+
+    fn add(&mut self, record: Record, parent: &str) -> usize {
+        let index = self.all.len();
+        if record.key != ROOT {
+            self.by_parent
+                .entry(parent.to_owned())
+                .or_default()
+                .push(index);
+            self.by_stem
+                .entry(key_stem(&record.key).to_owned())
+                .or_default()
+                .push(index);
+        }
+
+        self.by_key.insert(record.key.clone(), index);
+        self.last_number = self.last_number.max(record.number);
+        self.all.push(record);
+        index
+    }
+}

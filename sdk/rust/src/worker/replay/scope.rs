@@ -1,0 +1,150 @@
+//! The in-memory state of a scope. A scope is the running handler or one of its open operations,
+//! such as a step. Output is *final* once a later attempt cannot discard it, and a scope's *mark*
+//! is the operation at which its final output ends.
+
+use std::collections::HashMap;
+
+use super::matching::RecordMatcher;
+use super::outbox::Part;
+use super::records::{ROOT, RecordKind};
+
+/// What an operation waits for.
+#[derive(Clone)]
+pub enum Wait {
+    Question(String),
+    /// The operation waits for children to be created or to end. The string is the key of their
+    /// listener.
+    Children(String),
+    /// The operation sleeps until this Unix time, in milliseconds.
+    Sleep(u64),
+    /// The operation waits for an event with this name. `until` is the end of its timeout.
+    Event {
+        name: String,
+        until: Option<u64>,
+    },
+    /// A step waits for its next try. `needs_new_attempt` is true if the stream has output of the
+    /// failed try, or if the step's function cannot be called again.
+    Backoff {
+        until: u64,
+        needs_new_attempt: bool,
+    },
+    /// The worker is draining, so the next worker will run this operation.
+    Handover,
+}
+
+impl Wait {
+    pub fn until(&self) -> Option<u64> {
+        match self {
+            Self::Sleep(until) | Self::Backoff { until, .. } => Some(*until),
+            Self::Event { until, .. } => *until,
+            Self::Question(_) | Self::Children(_) | Self::Handover => None,
+        }
+    }
+}
+
+/// How a replay matches operations with the same name to their records.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum MatchBy {
+    /// By their position alone.
+    #[default]
+    Position,
+    /// By position, but the replay fails if the order can vary.
+    Step,
+    /// By position, or by duration if the sleeps overlap.
+    Sleep,
+    /// By the digest of the arguments. The library's own steps use this.
+    Arguments,
+    /// Like `Arguments`, for steps that pay or send something and must never be repeated.
+    Effect,
+}
+
+/// The values that identify an operation in a replay.
+#[derive(Default)]
+pub struct OperationIdentity {
+    /// The last segment of the operation's key, without the `#N` suffix.
+    pub name: String,
+    /// What `name` was in an earlier version of the handler.
+    pub former_name: Option<String>,
+    pub kind: RecordKind,
+    /// The name that people see in the record and in errors.
+    pub label: String,
+    pub digest: Option<String>,
+    pub match_by: MatchBy,
+}
+
+impl OperationIdentity {
+    pub fn new(kind: RecordKind, name: String, label: &str, digest: Option<String>) -> Self {
+        Self {
+            name,
+            kind,
+            label: label.to_owned(),
+            digest,
+            ..Self::default()
+        }
+    }
+}
+
+/// The usage reports that were made in one try of a scope.
+#[derive(Default)]
+pub struct UsageReports {
+    pub has_acquired: bool,
+    /// The scope's `last_order` at the time of the latest report.
+    pub last_order: Option<u32>,
+    /// How often each distinct report was made since `last_order` changed.
+    pub counts: HashMap<String, u32>,
+}
+
+#[derive(Default)]
+pub struct Scope {
+    pub identity: OperationIdentity,
+    /// The scopes' keys, from the handler down to this scope.
+    pub path: Vec<String>,
+    /// The number of open operations directly inside this scope.
+    pub open: usize,
+    /// The matcher for each operation name that has been used directly inside this scope.
+    pub matchers: HashMap<String, RecordMatcher>,
+
+    /// True until the replay reaches this scope's mark. Until then its output is dropped, because
+    /// the stream already has it.
+    pub is_replaying: bool,
+    pub has_dropped: bool,
+    /// The output that a `step` part has made final.
+    pub final_parts: Vec<Part>,
+    /// The output that was sent since the last `step` part.
+    pub unfinished: Vec<Part>,
+    /// The output that is buffered until the scope ends.
+    pub buffered: Vec<Part>,
+
+    pub wait: Option<Wait>,
+    /// The operation's position among the operations that have ended, once it has ended.
+    pub order: Option<u32>,
+    /// The `order` of the operation that last ended directly inside this scope.
+    pub last_order: u32,
+    /// Whether an earlier attempt recorded this operation.
+    pub is_restored: bool,
+    /// Whether the operation's record is up to date for this try.
+    pub is_recorded: bool,
+    /// For a resumed wait outside any race, the stored time at which the wait ended.
+    pub stored_end: Option<u64>,
+
+    pub reports: UsageReports,
+
+    pub tries: u32,
+    pub started_ms: u64,
+    /// The `order` of the last operation that had ended when this operation began.
+    pub began: u32,
+    /// This field and the following fields are copied into the record's `state`, and outlast a try.
+    pub failures: u32,
+    pub former_ids: Vec<String>,
+    pub idempotency_key: Option<String>,
+}
+
+impl Scope {
+    pub fn is_root(&self) -> bool {
+        self.path.len() == 1
+    }
+
+    pub fn parent(&self) -> &str {
+        self.path.iter().nth_back(1).map_or(ROOT, String::as_str)
+    }
+}

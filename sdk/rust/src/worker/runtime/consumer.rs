@@ -1,0 +1,537 @@
+//! Receives the tasks of one capability on one connection, and runs an attempt for each task.
+
+use std::collections::HashMap;
+use std::future::poll_fn;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::FutureExt;
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+use tokio::sync::{Semaphore, oneshot, watch};
+use tokio::time::{sleep, timeout};
+use tokio_util::task::AbortOnDropHandle;
+
+use super::middleware::{self, Invocation, InvocationKind};
+use super::options::HandlerOptions;
+use super::process::{UNWIND_WITHIN, WorkerProcess};
+use super::supervisor::Supervisor;
+use crate::client::transport::api::Backoff;
+use crate::client::transport::channel::Channel;
+use crate::error::{Error, Result, catch_panic};
+use crate::json::{into_record, object_or_default, or_default, take_field, view};
+use crate::time::milliseconds;
+use crate::worker::attempt::assignment::{Assignment, SavedProgress};
+use crate::worker::attempt::children::ChildTask;
+use crate::worker::attempt::handle::{Attempt, WorkerServices};
+use crate::worker::attempt::signing::WorkerAgent;
+use crate::worker::attempt::state::AttemptState;
+use crate::worker::attempt::stop_reason::StopReason;
+use crate::worker::operations::usage::check_budget;
+use crate::worker::replay::records::ROOT;
+use crate::worker::task::handle::{Handler, Task};
+
+const UPGRADE_POLL: Duration = Duration::from_secs(2);
+/// How long a draining worker that has no tasks waits for the server to respond.
+const IDLE_EXIT_WITHIN: Duration = Duration::from_secs(1);
+
+/// The payload of `work.ready`, with which a worker offers its slots.
+#[derive(Serialize)]
+struct SlotOffer<'a> {
+    slots: usize,
+    capabilities: [&'a str; 1],
+    name: &'a str,
+    /// How long a task waits for this worker. The field is null if tasks are not sticky, and absent
+    /// while the worker takes no tasks.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    sticky_ms: Option<Option<u64>>,
+    /// The versions of step records that the handler can replay. A raw handler uses no records.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    records: Option<RecordVersions<'a>>,
+    /// The attempts that the worker is running. The server releases the worker's other claims.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    holding: Option<Vec<Value>>,
+}
+
+#[derive(Serialize)]
+struct RecordVersions<'a> {
+    version: Option<u32>,
+    continues: &'a [u32],
+}
+
+/// The server's reply to `work.ready`.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct ReadyReply {
+    /// True if every node supports step records.
+    #[serde(deserialize_with = "or_default")]
+    records: bool,
+    /// The ids of the tasks that this worker listed as running, but no longer holds.
+    #[serde(deserialize_with = "or_default")]
+    lost: Vec<String>,
+    /// The reason why each of those tasks was lost, by task id.
+    #[serde(deserialize_with = "or_default")]
+    reasons: HashMap<String, String>,
+}
+
+/// The payload of `task.revoked`, `task.answered` or `task.event`.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct TaskNotification<'a> {
+    #[serde(deserialize_with = "or_default")]
+    task_id: &'a str,
+    /// The number of the attempt that was revoked.
+    #[serde(deserialize_with = "or_default")]
+    attempt: u64,
+    /// The reason why the attempt was revoked.
+    #[serde(deserialize_with = "or_default")]
+    reason: &'a str,
+    /// The id of the question that was answered.
+    #[serde(deserialize_with = "or_default")]
+    question: &'a str,
+    answer: Value,
+    #[serde(deserialize_with = "or_default")]
+    answered_at: &'a str,
+    /// The name of the external event that arrived.
+    #[serde(deserialize_with = "or_default")]
+    name: Option<&'a str>,
+}
+
+/// The payload of `new_message`. The payload of a steering message names its task.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct MessageNotification<'a> {
+    #[serde(borrow, deserialize_with = "object_or_default")]
+    payload: TaskNotification<'a>,
+}
+
+pub struct Consumer {
+    pub channel: Arc<Channel>,
+    pub agent: Arc<WorkerAgent>,
+    pub capability: String,
+    pub handler: Handler,
+    pub options: HandlerOptions,
+    pub process: Arc<WorkerProcess>,
+    pub slots: usize,
+    /// The server refills a slot as soon as its claim ends, but the handler keeps its permit until
+    /// the handler has exited.
+    pub free_slots: Semaphore,
+    pub attempts: watch::Sender<Vec<Arc<Attempt>>>,
+}
+
+impl Consumer {
+    /// Keeps the connection open. Returns only if the server rejects the worker, or was never
+    /// reachable.
+    pub async fn run(self: &Arc<Self>) -> Result {
+        let mut backoff = Backoff::default();
+        let mut has_joined = false;
+        let mut logged = None;
+        loop {
+            let mut has_rejoined = false;
+            let on_join = async {
+                self.offer_slots(has_joined)
+                    .await
+                    .map(|()| has_rejoined = true)
+            };
+            let error = self
+                .channel
+                .connect(on_join, &|event, payload| self.on_event(event, payload))
+                .await;
+
+            if has_rejoined {
+                (self.process.log)("the connection to Muster was lost; reconnecting");
+                backoff = Backoff::default();
+                has_joined = true;
+                logged = None;
+            } else if has_joined && error.is_retryable() && logged.as_ref() != Some(&error) {
+                (self.process.log)(&error.to_string());
+                logged = Some(error.clone());
+            }
+
+            if has_joined && error.is_retryable() {
+                backoff.pause(&error).await;
+            } else {
+                backoff.pause_or_fail(error, false).await?;
+            }
+        }
+    }
+
+    /// Withdraws the worker's slots while the program's runtime is blocked. Returns only if the
+    /// server rejects that request.
+    pub async fn follow_health(&self) -> Result {
+        let mut is_blocked = self.process.is_blocked.subscribe();
+        loop {
+            is_blocked.changed().await?;
+            self.update_offer().await?;
+            if *is_blocked.borrow() {
+                // Release the tasks that arrived before the blockage was detected. This does not
+                // count as a failed try.
+                for attempt in self.attempts.borrow().iter() {
+                    if !attempt.begun.is_cancelled() {
+                        attempt.stop(StopReason::Lost);
+                    }
+                }
+            }
+        }
+    }
+
+    /// Notifies the server that the worker is draining, and returns when the worker holds no task.
+    pub async fn drain(&self) -> Result {
+        if self.attempts.borrow().is_empty() && !*self.channel.is_ready.borrow() {
+            return Ok(());
+        }
+
+        let sign_off = async {
+            self.update_offer().await?;
+            // An assignment may already be in flight.
+            sleep(Duration::from_millis(200)).await;
+            self.attempts.subscribe().wait_for(Vec::is_empty).await?;
+            self.channel
+                .push("work.ready", &self.offer(Some(Vec::new())))
+                .await
+        };
+
+        tokio::select! {
+            signed_off = sign_off => signed_off,
+            idle = self.stay_idle() => idle,
+        }
+    }
+
+    async fn stay_idle(&self) -> Result {
+        let mut attempts = self.attempts.subscribe();
+        loop {
+            attempts.wait_for(Vec::is_empty).await?;
+            if timeout(IDLE_EXIT_WITHIN, attempts.changed()).await.is_err() {
+                return Ok(());
+            }
+        }
+    }
+
+    pub fn release_all(&self) {
+        for attempt in self.attempts.borrow().iter() {
+            attempt.stop(StopReason::Shutdown);
+        }
+    }
+
+    /// Returns whether this worker cannot take another task now.
+    pub fn needs_slot(&self) -> bool {
+        !self.process.takes_tasks() || self.attempts.borrow().len() >= self.slots
+    }
+
+    /// Returns the payload of `work.ready` for the worker's current state.
+    fn offer(&self, holding: Option<Vec<Value>>) -> String {
+        let options = &self.options;
+        let mut offer = SlotOffer {
+            slots: 0,
+            capabilities: [&self.capability],
+            name: &self.process.name,
+            sticky_ms: None,
+            records: None,
+            holding,
+        };
+
+        if self.process.takes_tasks() {
+            offer.slots = self.slots;
+            offer.sticky_ms = Some(options.sticky.map(milliseconds));
+        }
+        if !options.is_raw {
+            offer.records = Some(RecordVersions {
+                version: options.version,
+                continues: &options.continues,
+            });
+        }
+
+        json!(offer).to_string()
+    }
+
+    /// Sends `work.ready`. Each try rebuilds the payload, so that an outdated payload cannot
+    /// replace a newer one.
+    async fn update_offer(&self) -> Result {
+        let mut backoff = Backoff::default();
+        loop {
+            self.channel.ready().await;
+            match self
+                .channel
+                .push_once("work.ready", &self.offer(None))
+                .await
+            {
+                Err(error) if error.is_retryable() => backoff.pause(&error).await,
+                reply => return reply.map(drop),
+            }
+        }
+    }
+
+    /// Waits until every node supports step records. An older node would silently drop them, so the
+    /// worker checks before it takes any task.
+    async fn await_upgrade(&self) -> Result {
+        let request = json!({ "slots": 0, "records": {}, "name": self.process.name }).to_string();
+        for tries in 0_u64.. {
+            match self.channel.push_once("work.ready", &request).await {
+                Ok(reply) if view::<ReadyReply>(&reply).records => break,
+                Err(error) if error.code() != Some("upgrade_pending") => return Err(error),
+                _ if tries == 0 => (self.process.log)(
+                    "Waiting until all nodes of Muster are upgraded. This library needs step records, \
+                     which older nodes do not support.",
+                ),
+                _ => {}
+            }
+            sleep(UPGRADE_POLL).await;
+        }
+
+        Ok(())
+    }
+
+    async fn offer_slots(&self, has_joined: bool) -> Result {
+        if !has_joined && !self.options.is_raw {
+            self.await_upgrade().await?;
+        }
+
+        let attempts = self.attempts.borrow().clone();
+        let holding = attempts.iter().map(|attempt| attempt.with_claim(json!({})));
+
+        let reply = self
+            .channel
+            .push_once("work.ready", &self.offer(Some(holding.collect())))
+            .await?;
+        let reply: ReadyReply = into_record(reply);
+
+        for attempt in attempts {
+            // Notifications may have been missed while the worker was disconnected.
+            attempt.change(|state| {
+                state.outcomes.message_notifications += 1;
+                state.notify_event_receivers(None);
+                state.outcomes.refresh_soon();
+            });
+
+            if reply.lost.contains(&attempt.task.id) {
+                let reason = reply.reasons.get(attempt.id()).map_or("", String::as_str);
+                attempt.lose(StopReason::from_revocation(reason));
+            }
+        }
+
+        Ok(())
+    }
+
+    fn on_event(self: &Arc<Self>, event: &str, mut payload: Value) {
+        match event {
+            "task.assigned" => match Assignment::parse(payload) {
+                Ok(assignment) => {
+                    let number = assignment.options.attempt.unwrap_or(0);
+                    self.revoke(&assignment.task.id, number, StopReason::Lost);
+                    self.start(assignment);
+                }
+                Err(error) => (self.process.log)(&format!("cannot read an assigned task: {error}")),
+            },
+            "task.revoked" => {
+                let revoked: TaskNotification<'_> = view(&payload);
+                self.revoke(
+                    revoked.task_id,
+                    revoked.attempt,
+                    StopReason::from_revocation(revoked.reason),
+                );
+            }
+            "task.answered" => {
+                let answered: TaskNotification<'_> = view(&payload);
+                self.announce(answered.task_id, |state| {
+                    state.answered(
+                        answered.question,
+                        answered.answer.clone(),
+                        answered.answered_at,
+                    );
+                });
+            }
+            "task.event" => {
+                let arrived: TaskNotification<'_> = view(&payload);
+                self.announce(arrived.task_id, |state| {
+                    state.notify_event_receivers(arrived.name)
+                });
+            }
+            "task.completed" | "task.failed" | "task.cancelled" => {
+                // If the event is unreadable, the parent gets the child's result with its next
+                // assignment.
+                if let Ok(child) = ChildTask::deserialize(take_field(&mut payload, "task")) {
+                    self.announce(&child.parent_task_id, |state| state.child_ended(&child));
+                }
+            }
+            "new_message" => {
+                let message: MessageNotification<'_> = view(&payload);
+                self.announce(message.payload.task_id, |state| {
+                    state.outcomes.message_notifications += 1
+                });
+            }
+            _ => {}
+        }
+    }
+
+    /// Ends this worker's attempts at a task, up to the attempt with this number.
+    fn revoke(&self, task_id: &str, number: u64, reason: StopReason) {
+        for attempt in self.attempts.borrow().iter() {
+            if attempt.id() == task_id && attempt.number <= number {
+                attempt.lose(reason);
+            }
+        }
+    }
+
+    /// Applies a change to the state of this worker's attempts at a task.
+    fn announce(&self, task_id: &str, change: impl Fn(&mut AttemptState)) {
+        for attempt in self.attempts.borrow().iter() {
+            if attempt.id() == task_id {
+                attempt.change(&change);
+            }
+        }
+    }
+
+    fn start(self: &Arc<Self>, assignment: Assignment) {
+        let Assignment {
+            task,
+            task_json,
+            options,
+            saved,
+        } = assignment;
+        let services = WorkerServices {
+            channel: self.channel.clone(),
+            agent: self.agent.clone(),
+            log: self.process.log.clone(),
+            drain: self.process.drain.clone(),
+            step_wrapper: middleware::step_wrapper(&self.process.middleware),
+        };
+        let attempt = Arc::new(Attempt::new(services, task, task_json, options));
+
+        if !self.process.takes_tasks() {
+            attempt.stop(StopReason::Shutdown);
+        }
+
+        self.attempts
+            .send_modify(|attempts| attempts.push(attempt.clone()));
+        let (result, handler) = oneshot::channel();
+        self.process
+            .handlers
+            .spawn(self.clone().run_handler(attempt.clone(), saved, result));
+
+        let consumer = self.clone();
+        tokio::spawn(async move {
+            let supervisor = Supervisor {
+                attempt: &attempt,
+                process: &consumer.process,
+                handler_timeout: consumer.options.timeout,
+                needs_slot: &|| consumer.needs_slot(),
+            };
+            if let Some(Err(error)) = attempt
+                .lost
+                .run_until_cancelled(Box::pin(supervisor.run(handler)))
+                .await
+            {
+                (attempt.log)(&format!(
+                    "task {}: cannot tell the server that the attempt has ended: {error}",
+                    attempt.id()
+                ));
+            }
+
+            consumer
+                .attempts
+                .send_modify(|attempts| attempts.retain(|other| !Arc::ptr_eq(other, &attempt)));
+        });
+    }
+
+    /// Runs the handler on the program's runtime, and occupies a slot until the handler has exited.
+    async fn run_handler(
+        self: Arc<Self>,
+        attempt: Arc<Attempt>,
+        saved: SavedProgress,
+        result: oneshot::Sender<Result<Value>>,
+    ) {
+        let process = &self.process;
+        let admission = async {
+            // After the time limit, the handler starts even if an earlier handler is still
+            // unwinding.
+            let _ = timeout(UNWIND_WITHIN, process.await_predecessors(&attempt)).await;
+            self.free_slots.acquire().await
+        };
+        let _slot = tokio::select! {
+            biased;
+            () = attempt.ended.cancelled() => return,
+            () = process.drain.cancelled() => return attempt.stop(StopReason::Shutdown),
+            slot = admission => slot,
+        };
+
+        let handler = catch_panic(call_handler(self.clone(), Task(attempt.clone()), saved));
+        #[cfg(feature = "opentelemetry")]
+        let handler = crate::trace::in_span(
+            attempt.id(),
+            &attempt.task.capability,
+            &attempt.task_json["metadata"],
+            handler,
+        );
+        let handler = handler.map(|returned| drop(result.send(returned)));
+        let handler = AbortOnDropHandle::new(attempt.running.spawn_on(handler, &process.runtime));
+        attempt.ended.cancelled().await;
+        drop(handler);
+        process.unwind(&attempt).await;
+    }
+
+    async fn call_with_middleware(&self, task: Task) -> Result<Value> {
+        if self.process.middleware.is_empty() {
+            return (self.handler)(task).await;
+        }
+        let call = Invocation {
+            kind: InvocationKind::Handler,
+            name: self.capability.clone(),
+            task: task.clone(),
+        };
+        let handler = self.handler.clone();
+        middleware::wrap(
+            &self.process.middleware,
+            &call,
+            Box::pin(catch_panic(async move { handler(task).await })),
+        )
+        .await
+    }
+}
+
+async fn call_handler(consumer: Arc<Consumer>, task: Task, saved: SavedProgress) -> Result<Value> {
+    task.0.begun.cancel();
+    if let Some(why) = &task.0.task.unreadable {
+        return Err(Error::fatal(format!(
+            "the task's input cannot be read: {why}"
+        )));
+    }
+
+    let attempt = task.0.clone();
+    if let Err(error) = attempt.load(saved).await {
+        (attempt.log)(&format!(
+            "task {}: cannot read the step records: {error}",
+            attempt.id()
+        ));
+        attempt.stop(StopReason::Lost);
+        return Ok(Value::Null);
+    }
+
+    // Only a first run checks the budget here, because a replay may have no new work to pay for.
+    if attempt.state.lock().replay.records.all().is_empty() {
+        check_budget(&attempt, ROOT).await?;
+    }
+
+    let mut running = pin!(attempt.run_in(ROOT, consumer.call_with_middleware(task)));
+    // Count the handler's polls, to detect whether an operation begins directly after another. See
+    // `AttemptState::anchored_polls`.
+    let counted = poll_fn(|context| {
+        let polled = running.as_mut().poll(context);
+        let polls = &mut attempt.state.lock().anchored_polls;
+        *polls = polls.saturating_sub(1);
+        if *polls > 0 {
+            // Use up the remaining polls now. Otherwise, a much later poll for a timer or for I/O
+            // would count as directly following.
+            context.waker().wake_by_ref();
+        }
+        polled
+    });
+
+    tokio::select! {
+        // The end of the attempt is checked first, so that the handler never sees it as an error
+        // that it might act on.
+        biased;
+        () = attempt.ended.cancelled() => Ok(Value::Null),
+        outcome = counted => outcome,
+    }
+}

@@ -1,0 +1,13 @@
+//! The worker itself. It registers handlers (`builder`, `registration`), receives tasks (`serving`,
+//! `consumer`), and sees each attempt through to its end (`supervisor`).
+
+pub mod builder;
+pub mod consumer;
+pub mod environment;
+pub mod middleware;
+pub mod options;
+pub mod probe;
+pub mod process;
+pub mod registration;
+pub mod serving;
+pub mod supervisor;

@@ -1,0 +1,240 @@
+//! Registers a worker's handlers and their prices with the server, and wraps the handlers that need
+//! payment checks, negotiation or voting.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use http::Method;
+use serde::de::IgnoredAny;
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+
+use super::environment::invalid_option;
+use super::options::HandlerOptions;
+use crate::amount::{Amount, invalid_amount};
+use crate::client::transport::api::Api;
+use crate::client::transport::responses::{parse_id, parse_response};
+use crate::error::{Error, Result};
+use crate::worker::agents::{selling, votes};
+use crate::worker::attempt::signing::WorkerAgent;
+use crate::worker::replay::records::ROOT;
+use crate::worker::task::handle::{Handler, Task};
+
+const ON_VOTE: &str = "on:vote";
+const ON_OFFER: &str = "on:offer";
+const ON_OFFER_FOR: &str = "on:offer:";
+/// The number of slots of the built-in offer handler, whose tasks make only a few requests.
+const OFFER_SLOTS: usize = 10;
+/// The server's limit on how long a task waits for its previous worker.
+const STICKY_MAX: Duration = Duration::from_secs(3_600);
+
+#[derive(Clone)]
+pub struct HandlerEntry {
+    /// The capability, or `on:<type>` for a handler of messages, offers or votes.
+    pub name: String,
+    pub options: HandlerOptions,
+    pub handler: Handler,
+}
+
+/// The body of the request that registers the handlers.
+#[derive(Default, Serialize)]
+struct AgentChanges {
+    add_capabilities: Vec<String>,
+    input_schemas: BTreeMap<String, Value>,
+    /// `None` removes the settings that an earlier version of the worker declared.
+    handlers: BTreeMap<String, Option<HandlerSettings>>,
+}
+
+#[derive(Serialize)]
+struct HandlerSettings {
+    price: Option<String>,
+    handoffs: bool,
+}
+
+#[derive(Deserialize)]
+struct RegisteredAgent {
+    id: String,
+    /// An older server does not have this field.
+    handlers: Option<IgnoredAny>,
+}
+
+fn answers_offers(entry: &HandlerEntry) -> bool {
+    entry.options.is_trigger && (entry.name == ON_OFFER || entry.name.starts_with(ON_OFFER_FOR))
+}
+
+/// Returns the handlers to run for one of the user's handlers: a wrapped version of it, and the
+/// built-in offer handler if it has a price floor.
+pub fn expand(entry: &HandlerEntry) -> Result<Vec<HandlerEntry>> {
+    let HandlerEntry {
+        name,
+        options,
+        handler: own,
+    } = entry.clone();
+    if options.sticky > Some(STICKY_MAX) {
+        return Err(invalid_option(format!(
+            "The duration passed to sticky_for() in the handler '{name}' must be at most an hour."
+        )));
+    }
+
+    let parse = |what, amount: &Option<String>| {
+        amount
+            .as_ref()
+            .map(|amount| Amount::parse(&format!("the {what} of '{name}'"), amount))
+            .transpose()
+    };
+    let price = parse("price", &options.price)?;
+    let floor = parse("floor", &options.floor)?;
+    if floor > price {
+        return Err(invalid_amount(format!(
+            "the handler '{name}' sets `floor`, the lowest price that it accepts in a negotiation. The \
+             handler must also set a `price` that is at least as high as `floor`"
+        )));
+    }
+
+    let handler: Handler = match price {
+        _ if answers_offers(entry) => {
+            Arc::new(move |task| Box::pin(selling::decide(task, own.clone())))
+        }
+        _ if options.is_trigger && name == ON_VOTE => {
+            Arc::new(move |task| Box::pin(votes::cast(task, own.clone())))
+        }
+        Some(price) => Arc::new(move |task| Box::pin(run_if_paid(task, price, own.clone()))),
+        None => own,
+    };
+
+    let mut entries = vec![HandlerEntry {
+        name: name.clone(),
+        options,
+        handler,
+    }];
+    if let Some((price, floor)) = price.zip(floor) {
+        entries.push(HandlerEntry {
+            name: format!("{ON_OFFER_FOR}{name}"),
+            options: HandlerOptions {
+                is_trigger: true,
+                ..HandlerOptions::slots(OFFER_SLOTS)
+            },
+            handler: Arc::new(move |task| {
+                Box::pin(selling::bargain(task, name.clone(), price, floor))
+            }),
+        });
+    }
+
+    Ok(entries)
+}
+
+/// Runs a handler only if its price is in escrow. The server rejects unpaid tasks, but a task may
+/// have been submitted before the price was declared.
+async fn run_if_paid(task: Task, price: Amount, handler: Handler) -> Result<Value> {
+    let assigned = &task.0.task;
+    let is_in_escrow = assigned.escrow == "held";
+    let paid = if is_in_escrow {
+        assigned.price.as_deref()
+    } else {
+        None
+    };
+    let escrowed = Amount::parse("the price", paid.unwrap_or("0"))?;
+
+    // A raised price does not apply to work that has begun.
+    let has_begun = task
+        .0
+        .state
+        .lock()
+        .replay
+        .records
+        .inside(ROOT)
+        .next()
+        .is_some();
+
+    let keeps_its_price = has_begun && is_in_escrow;
+    let is_own_task = assigned.client_agent_id == task.0.agent.id;
+    if !keeps_its_price && escrowed < price && assigned.agreement_id.is_none() && !is_own_task {
+        let capability = &assigned.capability;
+        return Err(Error::fatal(format!(
+            "the price of '{capability}' is {price}, but this task has {escrowed} in escrow: submit the task \
+             with a price of {price}, or negotiate a deal"
+        )));
+    }
+
+    handler(task).await
+}
+
+fn agent_changes(entries: &[HandlerEntry]) -> AgentChanges {
+    let mut changes = AgentChanges::default();
+    for HandlerEntry { name, options, .. } in entries {
+        if options.is_trigger || options.price.is_some() || options.handoffs {
+            let settings = HandlerSettings {
+                price: options.price.clone(),
+                handoffs: options.handoffs,
+            };
+            changes.handlers.insert(name.clone(), Some(settings));
+        }
+
+        if options.is_trigger {
+            continue;
+        }
+
+        changes.add_capabilities.push(name.clone());
+        changes
+            .input_schemas
+            .insert(name.clone(), options.input_schema.clone());
+
+        // Remove any settings that this handler no longer has. `muster connect` has no options for
+        // them, so its raw handlers leave them unchanged.
+        if !options.is_raw {
+            changes.handlers.entry(name.clone()).or_default();
+            changes
+                .handlers
+                .entry(format!("{ON_OFFER_FOR}{name}"))
+                .or_default();
+        }
+    }
+
+    changes
+}
+
+pub async fn register(
+    api: &Api,
+    entries: &[HandlerEntry],
+    seed: Option<String>,
+) -> Result<WorkerAgent> {
+    if entries.is_empty() || entries.iter().any(|entry| entry.options.slots == 0) {
+        return Err(Error::coded(
+            "no_handler",
+            "A worker needs at least one handler, and each handler needs at least one slot.",
+        ));
+    }
+
+    let mut signing = None;
+    // The signing key is checked before registering. Otherwise, a worker that cannot start would
+    // attract offers that nobody answers.
+    if entries.iter().any(answers_offers) {
+        let agent_id = parse_id("the worker's agent", api.get("/api/v1/agents/me").await?)?;
+        signing
+            .insert(WorkerAgent::new(&agent_id, seed.clone()))
+            .signer(api)
+            .await?;
+    }
+
+    let changes = agent_changes(entries);
+    let response = api
+        .request(Method::PUT, "/api/v1/agents/me", &json!(changes))
+        .await?;
+    let agent: RegisteredAgent = parse_response("the worker's agent", response)?;
+    if agent.handlers.is_none()
+        && let Some((name, _)) = changes
+            .handlers
+            .iter()
+            .find(|(_, settings)| settings.is_some())
+    {
+        let message = format!(
+            "the server at {} is too old for the handler '{name}': upgrade the server to use `price`, \
+             `floor`, `handoffs` or `worker.on`.",
+            api.url
+        );
+        return Err(Error::coded("server_too_old", message));
+    }
+
+    Ok(signing.unwrap_or_else(|| WorkerAgent::new(&agent.id, seed)))
+}

@@ -1,0 +1,234 @@
+//! Runs a worker on its own thread, from its registration until it has drained.
+
+use std::pin::pin;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use futures_util::future::{join_all, try_join_all};
+use parking_lot::Mutex;
+use tokio::runtime::{Builder, Handle};
+use tokio::sync::{Semaphore, oneshot, watch};
+use tokio::time::timeout;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+
+use super::builder::{Worker, with_advice};
+use super::consumer::Consumer;
+use super::environment;
+use super::probe::{self, Health};
+use super::process::WorkerProcess;
+use super::registration::{HandlerEntry, expand, register};
+use crate::client::transport::channel::Channel;
+use crate::error::{Error, Result};
+use crate::signals::Signals;
+
+/// The server's limit on the slots of one connection.
+const SLOTS_MAX: usize = 100;
+const RELEASE_WITHIN: Duration = Duration::from_secs(3);
+
+impl Worker {
+    /// Runs the worker until the process receives SIGTERM or Ctrl-C, or until the server rejects
+    /// the worker. A second signal immediately returns all tasks to the queue.
+    pub async fn run(self) -> Result {
+        let signals = Signals::listen()?;
+        let _on_drop = self.release.clone().drop_guard();
+        let drain = self.release.child_token();
+        self.start(drain, Some(signals))?.await?
+    }
+
+    /// Like [`Self::run`], but stops when `shutdown` resolves. Dropping the future returns the
+    /// worker's tasks to the queue.
+    pub async fn serve(self, shutdown: impl Future<Output = ()>) -> Result {
+        let _on_drop = self.release.clone().drop_guard();
+        let drain = self.release.child_token();
+        let mut ended = self.start(drain.clone(), None)?;
+        tokio::select! {
+            ended = &mut ended => return ended?,
+            () = shutdown => drain.cancel(),
+        }
+        ended.await?
+    }
+
+    /// Starts the worker's own thread. Connections, timeouts, probes and signals run there, so that
+    /// they still work when a handler blocks the program's runtime.
+    fn start(
+        mut self,
+        drain: CancellationToken,
+        signals: Option<Signals>,
+    ) -> Result<oneshot::Receiver<Result>> {
+        self.drain_timeout = environment::drain_timeout()?.unwrap_or(self.drain_timeout);
+        let process = Arc::new(WorkerProcess {
+            name: environment::worker_name(self.name.take())?,
+            middleware: std::mem::take(&mut self.middleware).into(),
+            log: self.log.clone(),
+            runtime: Handle::current(),
+            is_blocked: watch::Sender::new(false),
+            drain,
+            handlers: TaskTracker::new(),
+            unwinding: Mutex::default(),
+        });
+
+        let (sender, ended) = oneshot::channel();
+        std::thread::Builder::new()
+            .name("muster-worker".into())
+            .spawn(move || {
+                let runtime = Builder::new_current_thread()
+                    .enable_all()
+                    .build()
+                    .map_err(Error::new);
+                let result = runtime.and_then(|runtime| {
+                    if let Some(signals) = signals {
+                        let tokens = [process.drain.clone(), self.release.clone()];
+                        runtime.spawn(cancel_on_signals(signals, tokens));
+                    }
+
+                    let result = runtime.block_on(self.work(&process));
+                    // Dropping the runtime would wait for a DNS lookup that hangs.
+                    runtime.shutdown_background();
+                    result
+                });
+
+                // The caller may have dropped the worker's future.
+                let _ = sender.send(result);
+            })?;
+        Ok(ended)
+    }
+
+    async fn work(&self, process: &Arc<WorkerProcess>) -> Result {
+        let listener = match environment::probe_port(self.probe_port)? {
+            Some(port) => Some(probe::listen(port).await?),
+            None => None,
+        };
+        let consumers = OnceLock::<Vec<Arc<Consumer>>>::new();
+        let health = || Health {
+            is_ready: process.takes_tasks()
+                && consumers.get().is_some_and(|all| {
+                    all.iter()
+                        .all(|consumer| *consumer.channel.is_ready.borrow())
+                }),
+            is_live: !*process.is_blocked.borrow(),
+        };
+
+        let serving = async {
+            let registering = process
+                .drain
+                .run_until_cancelled(Box::pin(self.register_consumers(process)));
+            let Some(registered) = registering.await.transpose()? else {
+                return Ok(());
+            };
+            self.consume(process, consumers.get_or_init(|| registered))
+                .await
+        };
+
+        tokio::select! {
+            served = serving => served,
+            never = probe::serve(listener, &health) => never,
+            never = process.watch_runtime() => never,
+        }
+    }
+
+    async fn register_consumers(&self, process: &Arc<WorkerProcess>) -> Result<Vec<Arc<Consumer>>> {
+        let entries = self
+            .handlers
+            .iter()
+            .map(expand)
+            .collect::<Result<Vec<_>>>()?
+            .concat();
+        let agent = register(&self.api, &entries, self.signing_key.clone()).await;
+        let agent = Arc::new(agent.map_err(with_advice)?);
+        let mut consumers = Vec::new();
+
+        for HandlerEntry {
+            name,
+            options,
+            handler,
+        } in &entries
+        {
+            for first in (0..options.slots).step_by(SLOTS_MAX) {
+                let slots = SLOTS_MAX.min(options.slots - first);
+                consumers.push(Arc::new(Consumer {
+                    channel: Arc::new(Channel::new(self.api.clone(), &agent.id)),
+                    agent: agent.clone(),
+                    process: process.clone(),
+                    capability: name.clone(),
+                    handler: handler.clone(),
+                    options: options.clone(),
+                    slots,
+                    free_slots: Semaphore::new(slots),
+                    attempts: watch::Sender::default(),
+                }));
+            }
+        }
+
+        Ok(consumers)
+    }
+
+    async fn consume(&self, process: &WorkerProcess, consumers: &[Arc<Consumer>]) -> Result {
+        let until_drained = async {
+            process
+                .drain
+                .run_until_cancelled(self.report_start(consumers))
+                .await;
+            process.drain.cancelled().await;
+            self.drain(consumers).await
+        };
+
+        let ended = tokio::select! {
+            refused = try_join_all(consumers.iter().map(Consumer::run)) => refused.map(drop),
+            refused = try_join_all(consumers.iter().map(|consumer| consumer.follow_health())) => refused.map(drop),
+            drained = until_drained => drained,
+        };
+
+        // Handlers are still running if the server has rejected the worker.
+        process.drain.cancel();
+        for consumer in consumers {
+            consumer.release_all();
+        }
+        process.handlers.close();
+        process.handlers.wait().await;
+        ended
+    }
+
+    async fn drain(&self, consumers: &[Arc<Consumer>]) -> Result {
+        let mut drained = pin!(try_join_all(
+            consumers.iter().map(|consumer| consumer.drain())
+        ));
+        if let Some(Ok(drained)) = self
+            .release
+            .run_until_cancelled(timeout(self.drain_timeout, &mut drained))
+            .await
+        {
+            return drained.map(drop);
+        }
+
+        for consumer in consumers {
+            consumer.release_all();
+        }
+        timeout(RELEASE_WITHIN, drained)
+            .await
+            .map_or(Ok(()), |drained| drained.map(drop))
+    }
+
+    async fn report_start(&self, consumers: &[Arc<Consumer>]) {
+        join_all(consumers.iter().map(|consumer| consumer.channel.ready())).await;
+        let capabilities: Vec<_> = self
+            .handlers
+            .iter()
+            .map(|entry| entry.name.as_str())
+            .collect();
+
+        (self.log)(&format!(
+            "Serving {} for {}",
+            capabilities.join(", "),
+            self.api.url
+        ));
+    }
+}
+
+/// Each signal cancels the next token.
+async fn cancel_on_signals(mut signals: Signals, tokens: [CancellationToken; 2]) {
+    for token in tokens {
+        signals.next().await;
+        token.cancel();
+    }
+}

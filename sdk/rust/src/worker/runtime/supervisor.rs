@@ -1,0 +1,511 @@
+//! Runs beside a handler during one attempt. It sends the handler's output, renews the claim on the
+//! task, and finally completes, fails, parks or releases the task. A *parked* task gives up its
+//! worker slot while it waits, and is replayed when the wait ends.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use serde::Deserialize;
+use serde_json::{Value, json};
+use tokio::sync::oneshot;
+use tokio::time::{sleep, timeout};
+
+use super::process::WorkerProcess;
+use crate::error::{Error, Result};
+use crate::json::{items, or_default, view};
+use crate::worker::attempt::handle::Attempt;
+use crate::worker::attempt::state::AttemptState;
+use crate::worker::attempt::stop_reason::StopReason;
+use crate::worker::operations::children::creation::{
+    create_children, retry_over_budget_children, watch_children,
+};
+use crate::worker::operations::race_order::UNPOLLED_MS_MAX;
+use crate::worker::operations::timers::extend_deadline;
+use crate::worker::operations::{handover, turn_states};
+use crate::worker::replay::records::{ROOT, RecordKind};
+use crate::worker::replay::scope::Wait;
+
+/// How long a waiting task keeps its slot before it is parked, because a quick result saves a
+/// replay.
+const KEEP_SLOT_MS: u64 = 2_000;
+/// A task keeps its slot for one more period for each this many records, because its replay costs
+/// more. The total is at most a minute.
+const RECORDS_PER_PERIOD: usize = 200;
+const KEEP_SLOT_PERIODS_MAX: usize = 30;
+/// This is long enough for branches that start together to reach their operations.
+const SETTLE_MS: u64 = 20;
+/// The sleep of a task that cannot create more children until other children end, which it does not
+/// await and is not woken for.
+const CAPACITY_POLL_MS: u64 = 5_000;
+/// This is well within the shortest `quiet_ms` that a task may have, which is how long the server
+/// waits for a sign of life.
+const RENEW_AFTER: Duration = Duration::from_secs(3);
+/// A task that is parked for a blocked child sleeps longer with each attempt. Otherwise, it would
+/// take the slot back at once.
+const YIELD_MS_PER_ATTEMPT: u64 = 1_000;
+const YIELD_MS_MAX: u64 = 30_000;
+const DELAY_MS_MAX: u64 = 30 * 86_400_000;
+
+enum HandlerOutcome {
+    Returned(Result<Value>),
+    /// The task must be parked. The value is the body of the `release` request.
+    Waiting(Value),
+    Stopped,
+}
+
+/// How the handler ended, and the key of the step that caused its failure, if any.
+struct HandlerEnd {
+    outcome: HandlerOutcome,
+    failed_step: Option<String>,
+}
+
+pub struct Supervisor<'a> {
+    pub attempt: &'a Attempt,
+    pub process: &'a WorkerProcess,
+    pub handler_timeout: Option<Duration>,
+    /// Returns whether the worker cannot take another task now.
+    pub needs_slot: &'a (dyn Fn() -> bool + Sync),
+}
+
+impl Supervisor<'_> {
+    pub async fn run(&self, handler: oneshot::Receiver<Result<Value>>) -> Result {
+        let attempt = self.attempt;
+        let ended = tokio::select! {
+            outcome = self.outcome(handler) => outcome,
+            Err(refusal) = self.send_chunks() => Err(refusal),
+            never = create_children(attempt) => never,
+            never = retry_over_budget_children(attempt) => never,
+            never = watch_children(attempt, self.needs_slot) => never,
+            never = self.refresh_outcomes() => never,
+        };
+
+        // The handler is still running here only if the server has rejected a chunk.
+        attempt.stop(StopReason::Lost);
+        match async { self.report(ended?).await }.await {
+            Err(error) => self.fail(&error.into_fatal(), None).await,
+            reported => reported,
+        }
+    }
+
+    /// Returns once the handler has ended, and its output and records are stored.
+    async fn outcome(&self, handler: oneshot::Receiver<Result<Value>>) -> Result<HandlerEnd> {
+        let attempt = self.attempt;
+        let outcome = tokio::select! {
+            biased;
+            () = attempt.ended.cancelled() => Ok(HandlerOutcome::Stopped),
+            returned = handler => Ok(match returned {
+                // The handler's thread may have stopped the attempt since the branch above was
+                // polled.
+                _ if attempt.ended.is_cancelled() => HandlerOutcome::Stopped,
+                Ok(returned) => HandlerOutcome::Returned(returned),
+                Err(_) => HandlerOutcome::Returned(Err(Error::new("the handler did not finish, because its Tokio runtime has shut down"))),
+            }),
+            () = self.hand_over() => Ok(HandlerOutcome::Stopped),
+            outcome = self.wait_until_parkable() => outcome,
+            error = self.time_out() => Ok(HandlerOutcome::Returned(Err(error))),
+        };
+
+        attempt.ended.cancel();
+        let outcome = attempt.state.lock().fault.take().map_or(outcome, Err);
+        let mut failed = Vec::new();
+        match &outcome {
+            Ok(HandlerOutcome::Returned(Ok(_))) => attempt.report_left_behind(ROOT),
+            Ok(HandlerOutcome::Returned(Err(error))) => {
+                failed = attempt.state.lock().replay.prepare_retry(error, ROOT);
+                if !error.is_fatal() {
+                    self.warn_of_rollback(failed.first().map(String::as_str));
+                }
+            }
+            _ => {}
+        }
+
+        attempt.flush().await;
+        Ok(HandlerEnd {
+            outcome: outcome?,
+            failed_step: failed.into_iter().next(),
+        })
+    }
+
+    /// Warns if a step ran after the failure and may have undone earlier steps. This is only a
+    /// warning, because the library cannot tell a refund from a harmless notification.
+    fn warn_of_rollback(&self, failed: Option<&str>) {
+        let name = {
+            let records = &self.attempt.state.lock().replay.records;
+            if failed
+                .and_then(|key| records.get(key))
+                .is_some_and(|record| record.state.exhausted)
+            {
+                return;
+            }
+
+            let Some(step) = records.all().iter().rfind(|record| record.cleanup) else {
+                return;
+            };
+            step.name.clone()
+        };
+
+        (self.attempt.log)(&format!(
+            "task {}: the step '{name}' ran after a failure. If it undid earlier steps, return Error::fatal \
+             after it, because another try does not repeat those steps.",
+            self.attempt.id()
+        ));
+    }
+
+    async fn time_out(&self) -> Error {
+        let Some(limit) = self.handler_timeout else {
+            return std::future::pending().await;
+        };
+
+        self.attempt.begun.cancelled().await;
+        sleep(limit).await;
+        let error = Error::timed_out(format!("the handler took longer than {limit:?}"));
+        let replay = &mut self.attempt.state.lock().replay;
+        self.attempt.stop(StopReason::TimedOut);
+
+        for key in replay.running_steps() {
+            replay.record_failure(&key, &error, false);
+        }
+        error
+    }
+
+    /// Stops the handler of a draining worker once it is between two steps.
+    async fn hand_over(&self) {
+        let attempt = self.attempt;
+        attempt.drain.cancelled().await;
+        loop {
+            attempt
+                .until(|state| handover::is_due(&state.replay).then_some(()))
+                .await;
+            // A branch whose step has just ended may be about to defer a cleanup.
+            sleep(Duration::from_millis(SETTLE_MS)).await;
+            let state = attempt.state.lock();
+            if handover::is_due(&state.replay) {
+                return attempt.stop(StopReason::Shutdown);
+            }
+        }
+    }
+
+    /// Returns when the handler has only been waiting for long enough that its task should be
+    /// parked.
+    async fn wait_until_parkable(&self) -> Result<HandlerOutcome> {
+        let attempt = self.attempt;
+        let idle = |state: &mut AttemptState| is_idle(state).then_some(state.progress);
+        loop {
+            let progress = attempt.until(idle).await;
+            tokio::select! {
+                () = attempt.until(|state| (idle(state) != Some(progress)).then_some(())) => continue,
+                () = self.keep_slot() => {}
+            }
+
+            // The lock is held from here on, so that the handler's thread cannot begin a step after
+            // this check.
+            let mut state = attempt.state.lock();
+            if idle(&mut state) == Some(progress) {
+                if handover::is_requested(&state.replay) {
+                    attempt.stop(StopReason::Shutdown);
+                    return Ok(HandlerOutcome::Stopped);
+                }
+                state
+                    .replay
+                    .check_waits()
+                    .inspect_err(|_| attempt.stop(StopReason::Lost))?;
+                attempt.stop(StopReason::Parked);
+                return Ok(HandlerOutcome::Waiting(parking_request(
+                    &state,
+                    attempt.number,
+                )));
+            }
+        }
+    }
+
+    /// Returns when a waiting task should give up its slot.
+    async fn keep_slot(&self) {
+        let has_short_timer =
+            |state: &AttemptState| timers_ms(state).into_iter().any(|ms| ms <= KEEP_SLOT_MS);
+
+        // A handler that polls may never sleep long enough to be parked, so it is parked at once if
+        // it blocks a child.
+        let must_yield = |state: &AttemptState| state.blocks_child() && has_short_timer(state);
+        if must_yield(&self.attempt.state.lock()) {
+            return;
+        }
+
+        sleep(Duration::from_millis(SETTLE_MS)).await;
+        let (waits, record_count, blocks_child, wakes_soon) = self.attempt.change(|state| {
+            (
+                state.replay.waits(),
+                state.replay.records.all().len(),
+                state.blocks_child(),
+                has_short_timer(state),
+            )
+        });
+
+        let needs_new_attempt = |wait: &Wait| {
+            matches!(
+                wait,
+                Wait::Backoff {
+                    needs_new_attempt: true,
+                    ..
+                }
+            )
+        };
+        if blocks_child || waits.iter().any(needs_new_attempt) {
+            return;
+        }
+        if wakes_soon {
+            std::future::pending::<()>().await;
+        }
+
+        // These waits cannot end soon, so keeping the slot would not save a replay.
+        let awaits_budget = self
+            .attempt
+            .state
+            .lock()
+            .children
+            .budget_wait_ms()
+            .is_some();
+        let has_only_timers = waits
+            .iter()
+            .all(|wait| matches!(wait, Wait::Sleep(_) | Wait::Backoff { .. }));
+        if awaits_budget || has_only_timers {
+            return;
+        }
+
+        let periods = KEEP_SLOT_PERIODS_MAX.min(record_count / RECORDS_PER_PERIOD + 1);
+        for period in 0..periods {
+            if (self.needs_slot)() {
+                return;
+            }
+            if period > 0 {
+                // Only the agent that created a child is notified of its end, and another agent may
+                // have run the earlier attempt.
+                self.attempt.change(|state| state.outcomes.refresh_soon());
+            }
+            sleep(Duration::from_millis(KEEP_SLOT_MS)).await;
+        }
+    }
+
+    async fn refresh_outcomes(&self) -> ! {
+        loop {
+            self.attempt
+                .until(|state| std::mem::take(&mut state.outcomes.needs_refresh).then_some(()))
+                .await;
+            // If this fails, the task is eventually parked, and its next assignment includes the
+            // outcomes.
+            let _ = self.attempt.refresh().await;
+        }
+    }
+
+    /// Sends the outbox, and renews the claim when there is nothing to send. Returns only if the
+    /// server rejects a request.
+    async fn send_chunks(&self) -> Result {
+        let attempt = self.attempt;
+        loop {
+            let next = timeout(
+                RENEW_AFTER,
+                attempt.until(|state| state.replay.outbox.take()),
+            )
+            .await;
+            let next = next.ok().or_else(|| {
+                let replay = &mut attempt.state.lock().replay;
+                replay.save_progress();
+                replay.outbox.take()
+            });
+
+            let (action, fields) = next.unwrap_or_else(|| ("renew", json!({})));
+            let last_record = fields
+                .get("records")
+                .and_then(|records| items(records).last());
+            let step = last_record.and_then(|record| view::<RecordName>(record).name);
+            attempt
+                .send(action, fields)
+                .await
+                .map_err(|error| with_step_name(error, step))?;
+            attempt.change(AttemptState::acknowledge);
+        }
+    }
+
+    async fn report(
+        &self,
+        HandlerEnd {
+            outcome,
+            failed_step: failed,
+        }: HandlerEnd,
+    ) -> Result {
+        let attempt = self.attempt;
+        match outcome {
+            HandlerOutcome::Returned(Ok(output)) => self.complete(output).await,
+            HandlerOutcome::Returned(Err(error)) if error.is_retry_later() => {
+                let ms = error.retry_after_ms().unwrap_or(0).min(DELAY_MS_MAX);
+                extend_deadline(attempt, ms).await?;
+                attempt
+                    .send("release", json!({ "wake_at_first": true, "sleep_ms": ms }))
+                    .await
+            }
+            HandlerOutcome::Returned(Err(error)) => self.fail(&error, failed).await,
+            HandlerOutcome::Waiting(release) => attempt.send("release", release).await,
+            HandlerOutcome::Stopped => {
+                let release = match attempt.state.lock().sleep_ms {
+                    Some(ms) => json!({ "wake_at_first": true, "sleep_ms": ms }),
+                    None if *self.process.is_blocked.borrow() => {
+                        json!({ "delay_ms": 0, "reason": "the worker is blocked" })
+                    }
+                    None => json!({ "delay_ms": 0, "reason": "the worker is shutting down" }),
+                };
+                attempt.send("release", release).await
+            }
+        }
+    }
+
+    async fn complete(&self, output: Value) -> Result {
+        let attempt = self.attempt;
+        attempt.state.lock().replay.check_output(ROOT)?;
+        if attempt.has_earlier_output && attempt.state.lock().replay.outbox.sent_chunks == 0 {
+            // Send an empty chunk, because only a chunk makes readers discard an earlier attempt's
+            // unfinished output.
+            attempt
+                .send(
+                    "stream_chunk",
+                    json!({ "part": { "type": "step" }, "idempotency_key": "end" }),
+                )
+                .await?;
+        }
+
+        turn_states::send(attempt).await?;
+        attempt.send("complete", json!({ "output": output })).await
+    }
+
+    async fn fail(&self, error: &Error, failed: Option<String>) -> Result {
+        let attempt = self.attempt;
+        (attempt.log)(&format!(
+            "task {} failed in attempt {}: {error}",
+            attempt.id(),
+            attempt.number
+        ));
+
+        let step = failed.and_then(|key| {
+            attempt
+                .state
+                .lock()
+                .replay
+                .records
+                .get(&key)
+                .map(|record| (record.name.clone(), record.state.exhausted))
+        });
+        let (name, is_exhausted) = step.unzip();
+        let name = name.as_deref().or(error.known_details().refused_step);
+        let failure = json!({
+            "error": error.to_report(name),
+            "retry": !error.is_fatal(),
+            "retry_in_ms": error.retry_after_ms().map(|ms| ms.min(DELAY_MS_MAX)),
+            "exhausted": is_exhausted == Some(true) && !error.is_fatal(),
+        });
+        attempt.send("fail", failure).await
+    }
+}
+
+/// Returns whether the handler is only waiting. Listening for steering messages counts as waiting
+/// only if the task blocks a child.
+fn is_idle(state: &AttemptState) -> bool {
+    let listeners = || state.outcomes.message_listeners.values();
+    let replay = &state.replay;
+
+    // A step that listens for messages does not count as waiting. Its function may also be doing
+    // other work, which parking would repeat.
+    let listens = |key: &String| {
+        replay.scope(key).identity.kind != RecordKind::Step
+            && listeners().any(|listener| listener.scope == *key)
+    };
+    let awaits_backoff = |key: &String| replay.races.awaits_backoff(key);
+    let waits = replay.is_waiting()
+        || (!replay.working.is_empty() && replay.working.iter().all(awaits_backoff))
+        || (state.blocks_child() && replay.working.iter().all(listens));
+
+    // Parking the task while a listener reads the messages could leave one unread.
+    let reads = listeners().any(|listener| {
+        listener.seen_notifications.is_none()
+            && state.replay.now() < listener.reads_since + UNPOLLED_MS_MAX
+    });
+    waits && !reads && !state.children.is_busy()
+}
+
+/// Returns the body of the `release` request that parks the task, with everything that should wake
+/// it.
+fn parking_request(state: &AttemptState, attempt: u64) -> Value {
+    let waits = state.replay.waits();
+    let mut unanswered = Vec::new();
+    let mut awaited = BTreeMap::new();
+    let mut has_calls = false;
+    for wait in &waits {
+        match wait {
+            Wait::Question(id) => unanswered.push(id),
+            Wait::Children(_) => has_calls = true,
+            Wait::Event { name, .. } => _ = awaited.insert(name, state.events.known_number(name)),
+            Wait::Sleep(_) | Wait::Backoff { .. } | Wait::Handover => {}
+        }
+    }
+
+    let tasks = state.awaited_children();
+    let budget_ms = state.children.budget_wait_ms();
+    let awaits_capacity =
+        tasks.is_empty() && has_calls && (budget_ms.is_none() || state.children.awaits_capacity());
+    let capacity_poll_ms = awaits_capacity.then_some(CAPACITY_POLL_MS);
+    let yield_ms = if state.blocks_child() {
+        (attempt * YIELD_MS_PER_ATTEMPT).min(YIELD_MS_MAX)
+    } else {
+        0
+    };
+
+    let timers = timers_ms(state).into_iter().map(|ms| {
+        if ms > KEEP_SLOT_MS {
+            ms
+        } else {
+            ms.max(yield_ms)
+        }
+    });
+    json!({
+        "wake_at_first": true,
+        "wake_at_message": (!state.outcomes.message_listeners.is_empty()).then_some(true),
+        "tasks": tasks,
+        "unanswered": unanswered,
+        "events": Some(awaited).filter(|awaited| !awaited.is_empty()),
+        "sleep_ms": timers.chain(capacity_poll_ms).chain(budget_ms).min(),
+    })
+}
+
+fn timers_ms(AttemptState { replay, .. }: &AttemptState) -> Vec<u64> {
+    let left_ms = |until: u64| until.saturating_sub(replay.now()).min(DELAY_MS_MAX);
+    replay
+        .waits()
+        .iter()
+        .filter_map(Wait::until)
+        .map(left_ms)
+        .collect()
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct RecordName {
+    #[serde(deserialize_with = "or_default")]
+    name: Option<String>,
+}
+
+/// Adds the name of the step whose record the server has rejected to the error.
+fn with_step_name(error: Error, step: Option<String>) -> Error {
+    let (Some(code), Some(step)) = (error.code(), step) else {
+        return error;
+    };
+
+    let hint = if code == "payload_too_large" {
+        " The setting `limits.step_result_bytes_max` sets the maximum size of a step result. Store \
+         large data as a file."
+    } else {
+        ""
+    };
+
+    Error::coded(
+        code,
+        format!("step '{step}' cannot be stored: {error}{hint}"),
+    )
+    .with_details(json!({ "refused_step": step }))
+}

@@ -1,0 +1,101 @@
+//! The task's methods for running blocking code, and for finding out why the handler is being
+//! stopped.
+
+use std::panic::resume_unwind;
+use std::pin::pin;
+use std::sync::Arc;
+use std::task::{Context, Wake, Waker};
+use std::thread::{self, Thread};
+use std::time::Duration;
+
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+
+use super::handle::Task;
+use crate::error::Result;
+use crate::legacy_lists::LEGACY_LISTS;
+use crate::worker::attempt::handle::{ABANDONED, CURRENT_SCOPE};
+use crate::worker::attempt::stop_reason::StopReason;
+
+struct Unpark(Thread);
+
+impl Wake for Unpark {
+    fn wake(self: Arc<Self>) {
+        self.0.unpark();
+    }
+}
+
+/// Blocks until the token is cancelled or the timeout passes. This uses no Tokio timer, because the
+/// runtime may be blocked or shutting down.
+fn block_until_cancelled(token: &CancellationToken, timeout: Duration) {
+    let began = Instant::now();
+    let waker = Waker::from(Arc::new(Unpark(thread::current())));
+    let mut cancelled = pin!(token.cancelled());
+    while cancelled
+        .as_mut()
+        .poll(&mut Context::from_waker(&waker))
+        .is_pending()
+        && let Some(left) = timeout.checked_sub(began.elapsed())
+    {
+        thread::park_timeout(left);
+    }
+}
+
+impl Task {
+    /// Returns the reason why the handler is being stopped. The reason is set before the handler's
+    /// future is dropped, so a `Drop` guard can read it.
+    ///
+    /// The reason is `None` while the handler runs, and stays `None` if the handler returns or
+    /// fails.
+    #[must_use]
+    pub fn stop_reason(&self) -> Option<StopReason> {
+        self.0.stop_reason()
+    }
+
+    /// Blocks this thread until [`Self::is_cancelled`] is true or the timeout has passed, and
+    /// returns the stop reason.
+    ///
+    /// Call it in [`Self::run_blocking`] or on a thread of your own, never in async code.
+    pub fn wait_for_stop(&self, timeout: Duration) -> Option<StopReason> {
+        let ended = ABANDONED
+            .try_with(Clone::clone)
+            .unwrap_or_else(|_| self.0.ended.clone());
+        block_until_cancelled(&ended, timeout);
+        self.stop_reason()
+    }
+
+    /// Runs blocking code on another thread, as part of the current step.
+    ///
+    /// The function should return when [`Self::is_cancelled`] becomes true. This also happens if
+    /// the step times out or loses a race. When the task is stopped, the worker waits up to five
+    /// seconds for the function to return. The task occupies its slot during that time.
+    ///
+    /// ```no_run
+    /// # async fn handler(task: muster_agents::worker::Task) -> muster_agents::Result {
+    /// let runtime = tokio::runtime::Handle::current();
+    /// let reading = task.run_blocking(move |task| {
+    ///     let report = std::fs::read_to_string("report.txt")?;
+    ///     runtime.block_on(task.write(report))
+    /// });
+    /// task.step("report", || reading).await
+    /// # }
+    /// ```
+    pub async fn run_blocking<T: Send + 'static>(
+        &self,
+        function: impl FnOnce(Self) -> Result<T> + Send + 'static,
+    ) -> Result<T> {
+        let task = self.clone();
+        let scope = (self.0.clone(), self.0.scope()?);
+        let abandoned = self.0.ended.child_token();
+        let _on_drop = abandoned.clone().drop_guard();
+        let call = move || task.0.check_running().and_then(|()| function(task));
+        let is_legacy = self.0.has_legacy_records();
+        let call = move || LEGACY_LISTS.sync_scope(is_legacy, call);
+        let in_step =
+            move || CURRENT_SCOPE.sync_scope(scope, || ABANDONED.sync_scope(abandoned, call));
+        match self.0.running.spawn_blocking(in_step).await {
+            Err(error) if error.is_panic() => resume_unwind(error.into_panic()),
+            returned => returned?,
+        }
+    }
+}

@@ -1,0 +1,215 @@
+//! Registers and withdraws cleanup tasks, which the server submits when the handler's task ends.
+
+use futures_util::future::BoxFuture;
+use serde::Serialize;
+use serde_json::{Value, json};
+
+use super::handle::Task;
+use super::request_step::request_step;
+use crate::client::transport::api::task_path;
+use crate::client::transport::responses::parse_id;
+use crate::error::{Error, Result};
+use crate::typed_values::as_task_input;
+use crate::worker::attempt::handle::Attempt;
+use crate::worker::operations::steps::Step;
+use crate::worker::replay::digests::digest;
+use crate::worker::replay::records::{ROOT, checked_depth};
+
+/// A builder for a cleanup task. Await it to register the cleanup. See [`Task::defer`].
+#[must_use = "nothing is deferred until this is awaited"]
+pub struct Defer {
+    task: Task,
+    capability: String,
+    input: Result<Value>,
+    when: &'static str,
+    is_typed: bool,
+}
+
+/// A registered cleanup task. Dropping this value does not withdraw the cleanup.
+#[derive(Clone)]
+pub struct Cleanup {
+    task: Task,
+    capability: String,
+    id: String,
+}
+
+/// The outcome of the original task, which is passed to the cleanup tasks that it registered with
+/// `defer`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Outcome<'a> {
+    /// The id of the original task.
+    pub task_id: &'a str,
+    /// `completed`, `failed` or `cancelled`.
+    pub status: &'a str,
+    /// The result of the original task. It is null if there is no result, or if the task was
+    /// deleted or erased.
+    pub output: &'a Value,
+    /// The error of the original task, with `type` and `message`. It is null if there is no error,
+    /// or if the task was deleted or erased.
+    pub error: &'a Value,
+}
+
+impl Task {
+    /// Registers a cleanup task, which Muster submits when this task ends.
+    ///
+    /// The cleanup runs even if this task is cancelled while it is parked. Multiple cleanups run
+    /// one at a time, in reverse order of registration. The registration is a step, so a replay
+    /// does not repeat it.
+    ///
+    /// ```no_run
+    /// # async fn handler(task: muster_agents::worker::Task) -> muster_agents::Result {
+    /// let sandbox: u32 = task.step("create", async || Ok(17)).await?;
+    /// task.defer("release-sandbox", muster_agents::json!({ "sandbox": sandbox })).await?;
+    /// # Ok(()) }
+    /// ```
+    pub fn defer(&self, capability: &str, input: impl Serialize) -> Defer {
+        let input = serde_json::to_value(input)
+            .map_err(|error| {
+                Error::fatal(format!(
+                    "a cleanup's input must be JSON-serializable: {error}"
+                ))
+            })
+            .and_then(|input| checked_depth("a cleanup's input", input));
+
+        Defer {
+            task: self.clone(),
+            capability: capability.to_owned(),
+            input,
+            when: "always",
+            is_typed: false,
+        }
+    }
+
+    /// In a cleanup handler, returns the outcome of the task that called `defer`.
+    #[must_use]
+    pub fn outcome(&self) -> Option<Outcome<'_>> {
+        let outcome = &self.0.task.outcome;
+        Some(Outcome {
+            task_id: outcome.task_id.as_deref()?,
+            status: &outcome.status,
+            output: &outcome.output,
+            error: &outcome.error,
+        })
+    }
+}
+
+impl Defer {
+    /// Runs the cleanup only if the task fails or is cancelled, for example to undo a booking.
+    pub fn if_unsuccessful(self) -> Self {
+        Self {
+            when: "unsuccessful",
+            ..self
+        }
+    }
+
+    pub(crate) fn typed(self) -> Self {
+        Self {
+            is_typed: true,
+            ..self
+        }
+    }
+
+    async fn run(self) -> Result<Cleanup> {
+        let Self {
+            task,
+            capability,
+            input,
+            when,
+            is_typed,
+        } = self;
+        let input = match input? {
+            typed if is_typed => as_task_input(typed, false),
+            Value::String(text) => json!({ "text": text }),
+            other => other,
+        };
+
+        // The input is part of the step's key, because a repeated step may create a second resource
+        // that needs its own cleanup.
+        let step = Step::new(&format!("defer {capability}")).id(digest(json!([input, when])));
+        let request = json!({ "capability": capability, "input": input, "when": when });
+        let deferring = async { parse_id("a cleanup", send(&task.0, "/cleanups", request).await?) };
+        let id: String = request_step(&task, step, deferring).await?;
+        warn_if_withdrawn(&task.0, &capability, &id)?;
+        Ok(Cleanup {
+            task,
+            capability,
+            id,
+        })
+    }
+}
+
+impl IntoFuture for Defer {
+    type Output = Result<Cleanup>;
+    type IntoFuture = BoxFuture<'static, Self::Output>;
+
+    fn into_future(self) -> Self::IntoFuture {
+        Box::pin(self.run())
+    }
+}
+
+impl Cleanup {
+    /// Returns the id of this cleanup, as shown in the task's list of cleanups.
+    #[must_use]
+    pub fn id(&self) -> &str {
+        &self.id
+    }
+
+    /// Prevents the cleanup from running. The call is recorded as a step, so a replay does not
+    /// repeat it.
+    pub async fn withdraw(&self) -> Result {
+        let Self {
+            task,
+            capability,
+            id,
+        } = self;
+        let withdrawing = async {
+            send(&task.0, "/cleanups/withdraw", json!({ "id": id }))
+                .await
+                .map(drop)
+        };
+
+        let step = Step::new(&format!("withdraw {capability}")).id(id);
+        request_step(task, step, withdrawing).await
+    }
+}
+
+/// Warns if a repeated step defers a cleanup that its earlier try withdrew. The step may have
+/// acquired its resource again, but restoring the cleanup could run a compensation that was
+/// withdrawn on purpose.
+fn warn_if_withdrawn(attempt: &Attempt, capability: &str, id: &str) -> Result {
+    let scope = attempt.scope()?;
+    let withdrawal = format!("{scope}/step:withdraw {capability}@{id}#1");
+    let is_withdrawn = attempt
+        .state
+        .lock()
+        .replay
+        .records
+        .get(&withdrawal)
+        .is_some();
+    if is_withdrawn && scope != ROOT {
+        (attempt.log)(&format!(
+            "task {}: the cleanup '{capability}' will not run, because this step already cancelled it with \
+             withdraw(). The step is now running again, but defer() cannot restore a cancelled cleanup. \
+             Move the defer() and withdraw() calls out of the step.",
+            attempt.id()
+        ));
+    }
+
+    Ok(())
+}
+
+/// Sends a request with the key of the current step. The server uses the key to decide whether the
+/// request also applies to a retry of the task.
+async fn send(attempt: &Attempt, path: &str, mut request: Value) -> Result<Value> {
+    request["attempt"] = attempt.number.into();
+    request["step"] = attempt.scope()?.into();
+
+    let response = attempt
+        .api
+        .post(&task_path(attempt.id(), path), &request)
+        .await;
+    let response = attempt.stop_if_claim_lost(response)?;
+    attempt.check_running()?;
+    Ok(response)
+}

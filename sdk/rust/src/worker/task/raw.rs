@@ -1,0 +1,97 @@
+//! Gives direct access to an attempt, without step records. `muster connect` uses it, because that
+//! command resumes from the task's history and forwards JSON unparsed.
+
+use std::sync::Arc;
+
+use serde::de::DeserializeOwned;
+use serde_json::Value;
+use serde_json::value::RawValue;
+
+use super::handle::{Task, task_transfers};
+use crate::client::history::attachments::load_raw_turns;
+use crate::client::transport::api::task_path;
+use crate::error::Result;
+use crate::worker::attempt::handle::Attempt;
+use crate::worker::operations::usage;
+
+/// Direct access to an attempt. A handler that uses it must not use the task's other methods.
+#[derive(Clone)]
+pub struct RawClaim(Arc<Attempt>);
+
+impl From<Task> for RawClaim {
+    fn from(Task(attempt): Task) -> Self {
+        Self(attempt)
+    }
+}
+
+impl RawClaim {
+    /// The task as it was assigned.
+    #[must_use]
+    pub fn task(&self) -> &Value {
+        &self.0.task_json
+    }
+
+    /// The number of the attempt.
+    #[must_use]
+    pub fn attempt(&self) -> u64 {
+        self.0.number
+    }
+
+    /// Fetches the current state of the task.
+    pub async fn read_task(&self) -> Result<Value> {
+        self.0.api.get(&task_path(self.0.id(), "")).await
+    }
+
+    /// Returns the conversation's turns. The last turn is the task's own, with the final output of
+    /// earlier attempts. Stored files become `data:` URLs up to a history's size limit, and text
+    /// notes beyond it.
+    pub async fn turns<T: DeserializeOwned>(&self) -> Result<Vec<T>> {
+        self.last_turns(None).await
+    }
+
+    /// Like [`Self::turns`], but with at most `last` earlier turns.
+    pub async fn last_turns<T: DeserializeOwned>(&self, last: Option<u32>) -> Result<Vec<T>> {
+        let last = last.map(|last| format!("&last={last}")).unwrap_or_default();
+        let path = task_path(self.0.id(), &format!("/history?files=reference{last}"));
+        let turns: Vec<Box<RawValue>> = self.0.api.turns(&path).await?;
+        let mut turns: Vec<String> = turns
+            .into_iter()
+            .map(|turn| Box::<str>::from(turn).into())
+            .collect();
+        load_raw_turns(task_transfers(&self.0), &mut turns).await?;
+        turns
+            .into_iter()
+            .map(|turn| Ok(serde_json::from_str(&turn)?))
+            .collect()
+    }
+
+    /// The idempotency key for the next chunk.
+    #[must_use]
+    pub fn next_key(&self) -> String {
+        let outbox = &mut self.0.state.lock().replay.outbox;
+        outbox.sent_chunks += 1;
+        outbox.sent_chunks.to_string()
+    }
+
+    /// Sends `task.<action>`, with retries. The payload must include the task's id and the
+    /// attempt's number.
+    pub async fn send(&self, action: &str, payload: String) -> Result {
+        self.0.send_encoded(action, payload).await
+    }
+
+    /// Works like [`Task::report`].
+    pub async fn report(&self, amounts: Value) -> Result {
+        usage::report(&self.0, amounts).await
+    }
+
+    /// Works like [`Task::acquire`].
+    pub async fn acquire(&self, amounts: Value) -> Result {
+        usage::acquire(&self.0, amounts).await
+    }
+
+    /// Notifies the worker that the handler has already released or failed the task.
+    pub async fn forget(&self) -> ! {
+        self.0.lost.cancel();
+        std::future::pending().await
+    }
+}

@@ -1,0 +1,21 @@
+//! Runs the library's own requests as steps.
+
+use futures_util::future::BoxFuture;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use super::handle::Task;
+use crate::error::{Error, Result};
+use crate::worker::operations::steps::Step;
+
+/// Runs the library's own requests as a step, even if a budget is spent. If the server rejects a
+/// request, the task fails without a retry.
+pub fn request_step<'a, T: Serialize + DeserializeOwned + Send + 'a>(
+    task: &'a Task,
+    step: Step,
+    work: impl Future<Output = Result<T>> + Send + 'a,
+) -> BoxFuture<'a, Result<T>> {
+    let work: BoxFuture<'a, _> = Box::pin(async { work.await.map_err(Error::fatal_if_rejected) });
+    let mut work = Some(work);
+    Box::pin(async move { step.exempt_from_budget().run(&task.0, || work.take()).await })
+}
