@@ -15,7 +15,8 @@ from muster_agents._replay.outbox import Outbox
 from muster_agents._shared.amounts import format_amount, micros_of
 
 MANUAL = (Path(__file__).parents[2] / "docs/signing.md").read_text()
-SESSION, SIGNER = "7c9e6679-7425-40de-944b-e07fc1f90ae7", "01a00000-0000-7000-8000-00000000000a"
+SESSION = "7c9e6679-7425-40de-944b-e07fc1f90ae7"
+SIGNER = "01a00000-0000-7000-8000-00000000000a"
 SEEDS = range(2_000)
 
 
@@ -62,7 +63,8 @@ class Amounts(unittest.TestCase):
 
 class Signing(unittest.TestCase):
     def test_statements_and_signatures_match_the_manual(self):
-        key, terms = SigningKey("01" * 32), {"days": 3}
+        key = SigningKey("01" * 32)
+        terms = {"days": 3}
         vectors = dict(re.findall(r"```text\n(.*?)\n```\s+Signature: `(.*?)`", MANUAL, re.DOTALL))
         self.assertIn(f"`{key.public_key}` | `{SIGNER}`", MANUAL)
         for statement in (

@@ -35,7 +35,8 @@ def attempt(server, args, is_anchored=True, unfinished=()):
 
 def charge_each(server, amounts, how, parks):
     """Returns the numbers in the charges' keys."""
-    replay, numbers = server.claim(), ""
+    replay = server.claim()
+    numbers = ""
     for amount in amounts:
         operation = Operation("charge", "step", "charge", amount, "step", is_effect=True)
         scope = begin(replay, replay.root, operation, how == "sequential")
@@ -75,7 +76,8 @@ class NamesakesTest(unittest.TestCase):
 
     def test_steps_with_distinct_arguments_never_get_anothers_record_in_any_order(self):
         for is_anchored, seed in itertools.product([True, False], range(100)):
-            random, server = Random(seed), Server()
+            random = Random(seed)
+            server = Server()
             args = [f"to {number}" for number in range(random.randint(2, 8))]
             for _ in range(4):
                 random.shuffle(args)

@@ -16,7 +16,8 @@ REFUSALS = {
 
 class Parking(unittest.IsolatedAsyncioTestCase):
     async def test_a_task_is_not_parked_during_a_request_that_the_end_of_another_child_has_started(self):
-        requests, sent = [], {}
+        requests = []
+        sent = {}
 
         async def request(_method, _path, body):
             requests.append(body)

@@ -14,7 +14,9 @@ class Races(unittest.TestCase):
     def test_cases(self) -> None:
         for name, actions in CASES.items():
             with self.subTest(name):
-                self.open, self.started, self.records = {}, {}, Records([], {})
+                self.open = {}
+                self.started = {}
+                self.records = Records([], {})
                 for action in actions:
                     self.perform(*action)
 
@@ -27,7 +29,8 @@ class Races(unittest.TestCase):
         return self.open.get(key)
 
     def perform(self, now: int, action: str, key: str, value: int | None) -> None:
-        own, since = self.contender_of(key, now), self.started[key]
+        own = self.contender_of(key, now)
+        since = self.started[key]
         match action:
             case "recorded":
                 self.records = Records([{"key": key, "number": 1, "revision": 1}], {})
@@ -36,7 +39,8 @@ class Races(unittest.TestCase):
             case "outcome" | "timer":
                 own.hold(own.position_of(value), since if action == "timer" else None)
             case "backoff":
-                own.backoff, own.has_news = Backoff(own.position(value).time, value, since), lambda: False
+                own.backoff = Backoff(own.position(value).time, value, since)
+                own.has_news = lambda: False
             case "outside":
                 own.note_outside_end(value, now)
             case "finish":

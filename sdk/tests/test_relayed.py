@@ -39,7 +39,8 @@ class ChildStreams(unittest.TestCase):
 
     def test_a_text_has_the_same_digest_in_pieces(self):
         url = "https://host/api/v1/files/01900000-0000-7000-8000-000000000000/content?expires=1&signature=ah"
-        growing, whole = TextDigest(), f'"潮" \ud83c\udf0a\n{url} then ({url})'
+        growing = TextDigest()
+        whole = f'"潮" \ud83c\udf0a\n{url} then ({url})'
         for length, char in enumerate(whole, 1):
             growing.add(char)
             self.assertEqual(growing.current(), (length, digest(whole[:length])))

@@ -55,7 +55,8 @@ class ReplayTest(unittest.TestCase):
         self.assertEqual(self.scopes[key].key, key)
 
     def act(self, action):
-        replay, scopes = self.replay, self.scopes
+        replay = self.replay
+        scopes = self.scopes
         match action:
             case ["restore", checkpoint]:
                 self.server.checkpoint = checkpoint
@@ -101,7 +102,8 @@ class ReplayTest(unittest.TestCase):
                 self.check(action)
 
     def check(self, action):
-        replay, scopes = self.replay, self.scopes
+        replay = self.replay
+        scopes = self.scopes
         match action:
             case ["cannot_commit", key]:
                 self.assertFalse(replay.may_commit(scopes[key]))

@@ -59,7 +59,8 @@ class Spellings(unittest.IsolatedAsyncioTestCase):
             )
 
     def test_dates_and_timedeltas_are_read_as_meant(self):
-        day, hour = date(2031, 3, 1), timedelta(hours=1)
+        day = date(2031, 3, 1)
+        hour = timedelta(hours=1)
         self.assertEqual(schedule(at=day, time_zone="UTC")["at"], "2031-03-01T00:00:00")
         self.assertRaisesRegex(InvalidRequest, "time_zone", schedule, at=day)
         self.assertRaisesRegex(InvalidRequest, "cron", schedule, at=time(9))

@@ -1,4 +1,6 @@
-"""The command `muster-agents check`: loads a worker's file, checks its handlers instead of serving, and reports."""
+"""The command `muster-agents check`. It runs a worker's program, but checks its handlers against the parked
+tasks.
+"""
 
 import argparse
 import asyncio
@@ -20,10 +22,11 @@ from ._shared.errors import MusterError
 from ._shared.values import Object
 from ._worker.worker import CHECKING, Worker
 
-_DIVERGES, _MISUSE = 1, 2
+_DIVERGES = 1
+_MISUSE = 2
 # How long the first worker of a file waits for others that start with it.
 _OTHER_WORKERS_SECONDS = 0.1
-# In the order of the report.
+# The label of each verdict, in the order of the report.
 _VERDICTS = {
     "diverges": "would diverge",
     "unchecked": "not fully checked",
@@ -79,8 +82,13 @@ def _read_arguments(arguments: list[str]) -> argparse.Namespace:
 
 
 def _run_as_main(file: str, arguments: list[str]) -> types.ModuleType:
-    """Not with `runpy`, which puts the former `__main__` back. Records name classes by their modules."""
-    module, path = types.ModuleType("__main__"), Path(file).resolve()
+    """Runs the program as `__main__`.
+
+    `runpy` is not used, because it restores the previous `__main__`, and step records find classes by their
+    modules.
+    """
+    module = types.ModuleType("__main__")
+    path = Path(file).resolve()
     is_file = path.is_file()
     sys.path.insert(0, str(path.parent if is_file else Path.cwd()))
     if not is_file:
@@ -91,12 +99,16 @@ def _run_as_main(file: str, arguments: list[str]) -> types.ModuleType:
             raise MusterError(
                 f"there is no file or module named {file}: pass the path of your worker program", "not_found"
             )
-        module.__spec__, module.__package__, path = spec, spec.parent, Path(spec.origin)
+        module.__spec__ = spec
+        module.__package__ = spec.parent
+        path = Path(spec.origin)
+
     module.__file__ = str(path)
     sys.modules["__main__"] = module
     sys.argv = [file, *arguments]
     exec(compile(path.read_bytes(), path, "exec", dont_inherit=True), vars(module))
-    # A file that does not run its worker is imported by one that does.
+    # If the file does not run its worker, another file imports it in production, so records use its module
+    # name.
     sys.modules.setdefault(path.stem if is_file else file, module)
     return module
 
@@ -118,7 +130,8 @@ class _Command:
     def __init__(self, options: argparse.Namespace) -> None:
         self._options = options
         self._workers: list[Worker] = []
-        # Workers may start in several threads. The first to take this lock checks all, and ends the process.
+        # Workers may start in several threads. The first to take this lock checks all of them and ends the
+        # process.
         self._checking = threading.Lock()
         # What the worker's code prints goes to stderr, so that stdout has only the report.
         self._stdout = os.fdopen(os.dup(1), "w", errors="backslashreplace")
@@ -132,7 +145,8 @@ class _Command:
             await asyncio.sleep(_OTHER_WORKERS_SECONDS)
             await self._check()
 
-        # The check runs in place of the worker, so that handlers find what the program has set up around that call.
+        # The check replaces the call that runs the worker, so handlers see whatever the program has set up
+        # around it.
         Worker.serve = serve  # type: ignore[method-assign, assignment]
         Worker.run = lambda worker: asyncio.run(serve(worker))  # type: ignore[method-assign, assignment]
         try:
@@ -146,6 +160,7 @@ class _Command:
         if not self._checking.acquire(blocking=False):
             await asyncio.Future()
         options = self._options
+
         try:
             registrations = [served for worker in self._workers for served in worker._handlers.values()]
             if not registrations:
@@ -159,6 +174,7 @@ class _Command:
             tasks = await Check(registrations, dict(options.added), options.timeout).run(apis)
         except BaseException as error:
             self._fail(error)
+
         found = Counter(task["verdict"] for task in tasks)
         counts = {verdict: found[verdict] for verdict in _VERDICTS}
         report = json.dumps({"counts": counts, "tasks": tasks}) if options.json else _as_text(tasks, counts)
@@ -174,7 +190,9 @@ class _Command:
         self._exit(_MISUSE)
 
     def _exit(self, code: int) -> NoReturn:
-        """At once, since a handler may hang, and the program's code after its worker must not run."""
+        """Exits immediately, because a handler may hang, and the program's code after the worker must not
+        run.
+        """
         for stream in (self._stdout, sys.stdout, sys.stderr):
             stream.flush()
         os._exit(code)

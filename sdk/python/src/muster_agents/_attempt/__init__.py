@@ -1,1 +1,1 @@
-"""One run of a handler, which connects a replay to the server."""
+"""An attempt, which is one run of a task's handler. This package connects the replay logic to the server."""

@@ -1,16 +1,21 @@
-"""Tells whether an operation begins at a point that a replay will have too, by the event loop's iterations."""
+"""Detects whether an operation starts at a point that every replay will reproduce.
+
+An operation that starts within a few event loop iterations after another operation began or ended is assumed
+to follow from that operation, and so to have a fixed start. An operation that starts later depends on
+unrecorded work, such as a download, so its order may differ in a replay.
+"""
 
 import asyncio
 from collections.abc import Callable
 
 from .._shared.notifier import Notifier
 
-# Enough for a result to pass a semaphore, `gather` and a new task on its way to the next operation.
+# This many iterations are enough for a result to pass through a semaphore, `gather` and a new asyncio task.
 _ANCHORED_ITERATIONS = 6
 
 
 class Anchoring:
-    """What begins within a few iterations after an operation has begun or ended follows from it: it is *anchored*."""
+    """Stays open for a few event loop iterations after an operation has begun or ended."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, on_settled: Callable[[], None]) -> None:
         self._loop = loop
@@ -40,7 +45,9 @@ class Anchoring:
 
 
 def began_in_set_order() -> bool:
-    """Whether `as_completed` has the caller's task. It starts its coroutines in the order of their addresses."""
+    """Returns whether `as_completed` runs the caller. It starts coroutines in an order that varies between
+    runs.
+    """
     callbacks = getattr(asyncio.current_task(), "_callbacks", None) or ()
     names = (getattr(callback, "__qualname__", "") for callback, _ in callbacks)
     return any(name.startswith(("as_completed.", "_AsCompletedIterator.")) for name in names)

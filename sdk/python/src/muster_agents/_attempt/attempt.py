@@ -1,4 +1,8 @@
-"""One claim on a task: the state that its operations share, and the sending of its output."""
+"""One attempt at a task, which lasts while this worker has a claim on the task.
+
+`Attempt` has the state that the handler's operations share, and sends their output and step records.
+_replay/replay.py makes the decisions, and explains scopes and commits.
+"""
 
 import asyncio
 import logging
@@ -45,20 +49,24 @@ T = TypeVar("T")
 
 log = logging.getLogger("muster_agents")
 
-# Lets a cancellation reach the branches of a task group first, so that each is interrupted only once.
+# This delay lets a cancellation reach the branches of a task group first, so that each is interrupted only
+# once.
 _WAKE_AFTER_END_SECONDS = 0.005
+# The longest time for which an error is delayed while the steps of other branches finish.
 _OTHER_BRANCHES_SECONDS = 10
-# How long a step with unknown arguments waits for namesakes that would show that their order varies, and how often.
+# A step whose arguments match no record waits this long for other steps with its name, which would show that
+# their order varies. The second constant limits how many such waits may time out in one attempt.
 _NAMESAKES_SECONDS = 1
 _NAMESAKE_WAITS_MAX = 2
-# A step that has run this long is recorded before its end, so that people see it.
+# A step that has run for this long is recorded before it ends, so that people can see it.
 _LONG_STEP_MS = 2_000
-# How long the claim's own check of the budgets covers the steps that begin before any operation has ended.
+# The server checks the budgets when a task is claimed. Steps that begin within this time, and before any
+# operation has ended, do not check again.
 _HAS_ROOM_SECONDS = 0.02
 
 
 class Place(NamedTuple):
-    """Where code runs: in which try of which scope, and which task of asyncio has begun that try."""
+    """Identifies the try of a scope in which code runs. `owner` is the asyncio task that began the try."""
 
     attempt: "Attempt"
     scope: Scope
@@ -67,18 +75,18 @@ class Place(NamedTuple):
 
 
 current_place: ContextVar[Place | None] = ContextVar("muster_place", default=None)
-# Takes the output of a graph's nodes, which run beside the steps that record them and so have no scope.
+# Receives the output of LangGraph nodes. A node runs outside the step that records it, so it has no scope.
 node_output: ContextVar[Callable[[WorkerPart], None] | None] = ContextVar("muster_node_output", default=None)
-# Gives the idempotency key of the node that calls it.
+# Returns the idempotency key of the current LangGraph node.
 node_key: ContextVar[Callable[[], str] | None] = ContextVar("muster_node_key", default=None)
-# Takes the request of each child that a node has started.
+# Receives the request of each child task that a LangGraph node starts.
 node_started: ContextVar[Callable[[TaskRequest], None] | None] = ContextVar(
     "muster_node_started", default=None
 )
 
 
 class Attempt:
-    # Whether it only checks a replay, and may change nothing on the server.
+    # Whether the attempt only checks that a replay works, and so must not change anything on the server.
     is_check = False
 
     def __init__(self, transport: Transport, claim: Assignment) -> None:
@@ -91,55 +99,63 @@ class Attempt:
         self.conversation: str | None = claim.get("conversation")
         self.claim: Claim = {"task_id": self.task["id"], "attempt": self.number}
         self.has_earlier_output = claim["last_seq"] > 0
+
         self.replay = Replay([], None, self.number, server_clock(self.task))
         self.outcomes = Outcomes(self)
         self.children = Children(self)
         self.inboxes = Inboxes()
         self.question_ids: set[str | None] = set()
-        # By a question's name, the number that its newest id ends with.
+        # For each question name, the numeric suffix of its newest id.
         self.last_suffixes: dict[str, int] = {}
         self.message_ids: set[str | None] = set()
-        # What the turn keeps for later ones, by name.
+        # The values that this turn of a conversation saves for later turns, by name.
         self.states: dict[str, Any] = {}
-        # What the server has last answered to a report of usage.
+
+        # Whether the server's last response to a usage report said that a budget is spent.
         self.is_spent = False
         # What the task has charged so far, including frames that are still unsent.
         self.charged_micros = micros_of(self.task["charged"]) if "charged" in self.task else 0
         # The calls that relay their children's streams.
         self.relaying: set[Scope] = set()
-        # The order of the last operation that a retry has taken over.
+        # The end order of the last operation whose record was copied from the task that this task retries.
         self.last_inherited_order = 0
-        # Set if the handler was ended in order to sleep for so long.
+        # Set if the handler was interrupted so that the task can be parked for this long.
         self.sleep_ms: int | None = None
-        # For the supervisor, and for writers and listeners. Operations are woken one by one.
+
+        # Wakes the supervisor, writers and message listeners. Operations are woken individually, by `wake`.
         self.changed = Notifier()
         self.sent_at = time.monotonic()
         self.stop = Stop(self.loop)
         self.has_moved: bool = claim.get("moved", False)
         self.middleware: Sequence[Callable[..., Awaitable[Any]]] = ()
-        # The steps whose functions are running, except those that a thread without a place has begun.
+        # The steps whose functions are running, except steps begun by a thread that has no execution context.
         self.running_steps: set[Place] = set()
-        # The handler has raised, so its other branches begin nothing new.
+        # Whether the handler has raised an error, so that its other branches must not begin new operations.
         self.is_failing = False
-        # Why the task has to fail, whatever its handler makes of it.
+        # An error that fails the task even if the handler catches it.
         self.fault: Exception | None = None
-        # By a step's name, what a test runs in place of its function.
+        # The functions that a test runs instead of the real ones, by step name.
         self.stand_ins: Mapping[str, Callable[..., Any]] = {}
+
         self._has_budget: bool = claim.get("check_budget", False)
         self._has_room_until = time.monotonic() + _HAS_ROOM_SECONDS if claim.get("has_room") else 0
-        self._saved = claim.get("records"), claim.get("checkpoint")
+        self._first_records = claim.get("records")
+        self._checkpoint = claim.get("checkpoint")
         self._is_replay = self.number > 1 or bool(claim.get("records"))
         self._thread = threading.get_ident()
         self._written = Notifier()
         self._is_lost = False
         self._is_refused = False
         self.anchoring = Anchoring(self.loop, self._wake_next_to_leave)
+
         self._namesake_waits = 0
         self._wakers: dict[Scope, asyncio.Future[None]] = {}
-        # The operations that wait for their commit to be stored, in that order, and those that may not commit yet.
+        # The operations that wait for the server to store their commits, each with its commit's number, in
+        # order.
         self._committing: deque[tuple[int, Scope]] = deque()
+        # The operations that may not commit yet. The dict is an ordered set.
         self._blocked: dict[Scope, None] = {}
-        # Those whose error waits for the steps of other branches.
+        # The operations whose errors are delayed until the steps of other branches finish.
         self._failing: set[Scope] = set()
         self._background: set[asyncio.Task[None]] = set()
 
@@ -149,7 +165,7 @@ class Attempt:
 
     @property
     def checks_budget(self) -> bool:
-        """Whether a step has to ask before it begins."""
+        """Whether a step must ask the server about the budgets before it begins."""
         has_room = self.replay.records.last_order == 0 and time.monotonic() < self._has_room_until
         return (self._has_budget and not has_room) or self.is_spent
 
@@ -159,25 +175,30 @@ class Attempt:
 
     async def load(self) -> None:
         """Reads the records that did not fit into the claim."""
-        first, checkpoint = self._saved
-        self._saved = None, None
-        if first or checkpoint:
-            records = await self.outcomes.read_records(first) if first else []
-            if error := language_error(records):
-                return self.fail_with(error)
-            self.replay = Replay(records, checkpoint and checkpoint["state"], self.number, self.replay.now)
-            self.inboxes.restore(self.replay.records)
-            for record in self.replay.records.all():
-                self.question_ids |= {record.get("question"), *state_of(record).get("former_ids", ())}
-                self.message_ids.add(state_of(record).get("message"))
-                if not record.get("attempt"):
-                    self.last_inherited_order = max(self.last_inherited_order, record.get("order") or 0)
+        first = self._first_records
+        checkpoint = self._checkpoint
+        self._first_records = None
+        self._checkpoint = None
+        if not first and not checkpoint:
+            return
+
+        records = await self.outcomes.read_records(first) if first else []
+        if error := language_error(records):
+            return self.fail_with(error)
+
+        self.replay = Replay(records, checkpoint and checkpoint["state"], self.number, self.replay.now)
+        self.inboxes.restore(self.replay.records)
+        for record in self.replay.records.all():
+            self.question_ids |= {record.get("question"), *state_of(record).get("former_ids", ())}
+            self.message_ids.add(state_of(record).get("message"))
+            if not record.get("attempt"):
+                self.last_inherited_order = max(self.last_inherited_order, record.get("order") or 0)
 
     def is_own_thread(self) -> bool:
         return threading.get_ident() == self._thread
 
     def spawn(self, work: Coroutine[Any, Any, None]) -> None:
-        """Runs work until `close`."""
+        """Runs a coroutine in the background. `close` cancels it."""
         task = self.loop.create_task(work)
         self._background.add(task)
         task.add_done_callback(self._background.discard)
@@ -196,7 +217,9 @@ class Attempt:
         self.changed.notify()
 
     def park_for(self, ms: int) -> None:
-        """Ends the handler in order to sleep. Its open operations do not wake the task."""
+        """Interrupts the handler and parks the task for this long. The open operations do not wake the task
+        earlier.
+        """
         self.sleep_ms = ms
         self.end("parked")
 
@@ -211,7 +234,7 @@ class Attempt:
             raise asyncio.CancelledError
 
     def scope(self) -> Scope:
-        """The scope that the caller is in."""
+        """Returns the scope that the caller runs in."""
         place = current_place.get()
         own = place if place and place.attempt is self else None
         self.raise_if_ended()
@@ -230,6 +253,7 @@ class Attempt:
         place = Place(self, scope, scope.generation, asyncio.current_task())
         if scope.parent and current_place.get():
             self.running_steps.add(place)
+
         token = current_place.set(place)
         self.stop.enter()
         try:
@@ -247,18 +271,23 @@ class Attempt:
     async def operation(
         self, operation: Operation, within: Scope | None = None
     ) -> AsyncIterator[tuple[Scope, Record]]:
-        replay, parent = self.replay, within or self.scope()
+        """Opens a scope for an operation, and yields the scope together with its record, which may be empty."""
+        replay = self.replay
+        parent = within or self.scope()
         checked_name(operation.name)
         if self.is_failing and parent is replay.root:
             raise asyncio.CancelledError
+
         is_anchored = self.anchoring.is_anchored and not began_in_set_order()
-        scope = replay.enter(parent, operation, is_anchored or (operation.is_effect and not _is_in_branch()))
+        is_sequential_effect = operation.is_effect and not _is_in_branch()
+        scope = replay.enter(parent, operation, is_anchored or is_sequential_effect)
         self.anchoring.anchor()
         self.changed.notify()
+
         has_ended_before = True
         try:
             is_recognised = replay.recognise(scope, has_waited=False)
-            # Branches that start together must know of each other before one of them writes or ends.
+            # Branches that start together must all be registered before one of them writes output or ends.
             await asyncio.sleep(0)
             if not is_recognised:
                 await self._recognise_later(scope, is_anchored)
@@ -280,14 +309,16 @@ class Attempt:
     def aborted(self, scopes: Iterable[Scope]) -> None:
         """Ends operations that have lost a race or whose try is over."""
         for scope in scopes:
-            # At once, so that an event is given back in the commit of the race's winner.
+            # This cannot wait for the operation to wake, because the winner's commit must put the event back.
             if scope.operation.kind == "event":
                 self.wake(*self.inboxes.withdraw(scope, self.replay.records))
             self.wake(scope)
         self._let_others_go_on()
 
     async def until(self, scope: Scope, condition: Callable[[], object]) -> None:
-        """Waits until `wake` is called for the scope and the condition holds."""
+        """Waits until the condition holds. The condition is checked again whenever `wake` is called for the
+        scope.
+        """
         self.raise_if_ended(scope)
         while not condition():
             self._wakers[scope] = self.loop.create_future()
@@ -300,7 +331,7 @@ class Attempt:
                 waker.set_result(None)
 
     async def wait(self, scope: Scope, wait: Wait, condition: Callable[[], object]) -> None:
-        """Like `until`, but meanwhile the task may be parked."""
+        """Like `until`, but the task may be parked during the wait."""
         if not condition():
             self.replay.set_wait(scope, wait)
             if contender := scope.contender:
@@ -327,12 +358,16 @@ class Attempt:
         await asyncio.sleep(0)
 
     async def commit(self, scope: Scope, write: Callable[[], list[str]]) -> None:
-        """Has `write` change records, and returns once they are stored with a `step` part. It returns their keys."""
+        """Calls `write` to change records, and waits until they are stored with a `step` part.
+
+        `write` returns the keys of the records that it changed.
+        """
         replay = self.replay
         if not replay.may_commit(scope):
             # The branch that blocks this one may have to end an operation first.
             replay.set_order(scope, None)
             self._wake_next_to_leave()
+
         while not replay.may_commit(scope):
             self._blocked[scope] = None
             await self.until(scope, lambda: scope not in self._blocked)
@@ -343,16 +378,20 @@ class Attempt:
 
     async def begin(self, scope: Scope, changes: RecordChanges, part: Part | None = None) -> None:
         """Commits that an operation has begun to wait."""
-        scope.held += [part] if part else []
+        if part:
+            scope.held.append(part)
         await self.commit(scope, lambda: [self.replay.record(scope, {**changes, "status": "waiting"})["key"]])
 
     async def finish(self, scope: Scope, changes: RecordChanges, part: Part | None = None) -> None:
         """Commits an operation's end."""
-        scope.held += [part] if part else []
+        if part:
+            scope.held.append(part)
         await self.commit(scope, lambda: [self.replay.finish(scope, changes)["key"]])
 
     async def replay_output(self, scope: Scope, record: Record) -> None:
-        """For an operation that an earlier attempt or task has finished: writes its output if this stream lacks it."""
+        """Writes the output of an operation that an earlier attempt or task finished, unless the stream has
+        it.
+        """
         if state_of(record).get("output_omitted") and not record["attempt"]:
             message = (
                 "task %s: step %r streamed too much text to store, so this retry cannot stream that "
@@ -364,7 +403,7 @@ class Attempt:
         self.send_outbox()
 
     async def save(self, scope: Scope, charged: str | None = None) -> None:
-        """Stores the pending records, and makes no output final."""
+        """Stores the pending records without making any output permanent."""
         self._wake_blocked()
         await self._stored(scope, self.replay.save(charged))
 
@@ -379,7 +418,9 @@ class Attempt:
             self.replay.save()
 
     def report_progress(self) -> None:
-        """Sends what people would miss while a step takes long."""
+        """Sends log lines and the records of long steps, so that people can follow the task while a step
+        runs.
+        """
         replay = self.replay
         if self.has_ended:
             return
@@ -404,7 +445,7 @@ class Attempt:
 
     @contextmanager
     def ending_if_lost(self) -> Iterator[None]:
-        """Around a request that needs the claim."""
+        """Ends the attempt if the request inside the block shows that the claim is lost."""
         try:
             yield
         except MusterError as error:
@@ -426,16 +467,18 @@ class Attempt:
             except MusterError as error:
                 self._is_refused = True
                 return self.fail_with(refusal_of(error, outbox.records_in_flight))
+
             outbox.acknowledge()
             while self._committing and self._committing[0][0] <= outbox.stored_commits:
                 self.wake(self._committing.popleft()[1])
+
             if was_full or self.has_ended or "records" in fields:
                 self.changed.notify()
             elif outbox.backlog <= 1 and outbox.stored_commits == outbox.added_commits:
                 await self.changed.wait(self.transport.chunk_interval())
 
     async def flush(self) -> None:
-        """Returns once the server has all output, records and log lines, or has refused some."""
+        """Waits until the server has stored all output, records and log lines, or has rejected some."""
         replay = self.replay
         while replay.records.has_pending or not replay.logs.is_empty:
             replay.save()
@@ -450,22 +493,30 @@ class Attempt:
         await self.until(scope, lambda: self.replay.outbox.stored_commits >= number)
 
     async def _recognise_later(self, scope: Scope, is_anchored: bool) -> None:
+        """Matches a step to a record after giving other steps with the same name time to begin."""
         await self.anchoring.settled()
-        among, is_in_branch = scope.among, not is_anchored and _is_in_branch()
+        among = scope.among
+        is_in_branch = not is_anchored and _is_in_branch()
         if among and is_in_branch and not among.is_decided and self._namesake_waits < _NAMESAKE_WAITS_MAX:
             self._namesake_waits += 1
             await self.changed.until(lambda: among.is_decided, _NAMESAKES_SECONDS)
-            self._namesake_waits -= among.is_decided
+            if among.is_decided:
+                self._namesake_waits -= 1
         self.replay.recognise(scope, has_waited=True)
 
     async def _await_other_branches(self, failing: Scope) -> None:
-        """A task group cancels them at the first error, and the next try would repeat their running steps."""
-        replay, has_order = self.replay, failing.order is not None
+        """Delays an error until the running steps of other branches have finished.
+
+        A task group cancels those branches at the first error, and the next try would then repeat their
+        steps.
+        """
+        replay = self.replay
+        has_order = failing.order is not None
         if replay.working <= {failing}:
             return
 
         def are_done() -> bool:
-            # A race ends its other branches anyway, and they may be waiting for this one.
+            # A race cancels its other branches anyway, and they may be waiting for this one.
             rivals = set(failing.contender.rivals()) if failing.contender else set()
             others = (scope.contender for scope in replay.working - self._failing)
             return all(other and (other.is_held or other in rivals) for other in others)
@@ -475,16 +526,20 @@ class Attempt:
         self._let_others_go_on()
         try:
             await self.changed.until(are_done, _OTHER_BRANCHES_SECONDS)
-            # All that wait here see the same before one of them goes on.
+            # Every failing operation that waits here must see the condition before one of them continues.
             await asyncio.sleep(0)
         finally:
             self._failing.discard(failing)
+
         self.raise_if_ended(failing)
         if has_order:
             replay.end_later(failing)
 
     def _let_others_go_on(self) -> None:
-        """After an operation has ended or given up its order. The next to leave is woken once anchoring ends."""
+        """Wakes others after an operation has ended or lost its end order.
+
+        The next operation in the end order is woken later, when the fixed start window closes.
+        """
         self.anchoring.anchor()
         self._wake_blocked()
         # A relay may write once its call is the only open operation.
@@ -503,4 +558,6 @@ class Attempt:
 
 
 def _is_in_branch() -> bool:
-    return not ((place := current_place.get()) and place.owner is asyncio.current_task())
+    """Returns whether the caller runs in another asyncio task than the one that began the current scope."""
+    place = current_place.get()
+    return not (place and place.owner is asyncio.current_task())

@@ -1,4 +1,4 @@
-"""Creates a task's children: many in one request, and no more than the server lets one task have open."""
+"""Creates child tasks in batches, without exceeding the server's limit on a task's open children."""
 
 import asyncio
 import math
@@ -19,15 +19,18 @@ if TYPE_CHECKING:
     from .attempt import Attempt
 
 _BATCH_MAX = 100
-# A request ends with the child that passes this size.
+# A batch ends with the child that makes it exceed this size.
 _BATCH_BYTES = 128 * 1024
-# The reason for cancelling a child that has no record. A later try finds that child by its key, and needs another.
+# The reason for cancelling a child that has no record. A later try finds the cancelled child by its
+# idempotency key, recognises this reason, and creates a new child.
 _UNWANTED = "its call was abandoned"
-# How often a task that keeps its slot asks whether its children can start. Most waiting tasks are parked before that.
+# How often a running task asks whether its children are able to start. Most waiting tasks are parked before
+# the first request.
 _WATCH_SECONDS = 2.5
-# A replay asks sooner, or a queue of parents that poll would take turns with the slot that their children need.
+# A replay asks sooner. Otherwise, parents that poll would pass the worker's slot among themselves, and their
+# children would never get it.
 _FIRST_WATCH_SECONDS = 0.1
-# How often a task that cannot be parked asks again for a child whose price did not fit the budget.
+# How often a task that cannot be parked repeats the request for a child whose price exceeded the budget.
 _BUDGET_POLL_SECONDS = 5
 _STATUSES = {"not_found": 404, "forbidden": 403}
 
@@ -42,9 +45,10 @@ def refusal_error(refusal: Refusal) -> MusterError:
 
 
 def budget_wait_ms(attempt: "Attempt", refusal: Refusal) -> int:
-    """How long to wait if a budget has refused a price, or else 0. A budget that does not wait fails the task.
+    """Returns how long to wait if a budget rejected a child's price, and otherwise 0.
 
-    The handler must not catch that error, because a replay after a refund would take another path.
+    If the budget does not allow waiting, the task fails. The handler must not catch that error, because a
+    replay after a refund would take another path.
     """
     if refusal.get("reason") == "budget_spent" and "wait_ms" not in refusal:
         attempt.fail_with(refusal_error(refusal))
@@ -52,18 +56,23 @@ def budget_wait_ms(attempt: "Attempt", refusal: Refusal) -> int:
 
 
 async def request_children(attempt: "Attempt", requests: list[ChildRequest]) -> list[CreatedChild]:
-    """An unknown DID refuses only the children that name it."""
+    """Creates the children and returns one result for each. An unknown DID fails only the children that use
+    it.
+    """
     ids: dict[str, str] = {}
     refusals: dict[int, CreatedChild] = {}
     sent: list[ChildRequest] = []
+
     for index, request in enumerate(requests):
         task = request["task"].copy()
         try:
             if isinstance(name := task.get("provider_agent_id"), str):
-                task["provider_agent_id"] = ids[name] = ids.get(name) or await agent_id(attempt.api, name)
+                ids[name] = ids.get(name) or await agent_id(attempt.api, name)
+                task["provider_agent_id"] = ids[name]
             sent.append({**request, "task": task})
         except NotFound as error:
             refusals[index] = {"refusal": {"reason": error.code, "message": str(error)}}
+
     path = f"{path_of('tasks', attempt.task['id'])}/children"
     answers = list(await attempt.api.request("POST", path, {"children": sent})) if sent else []
     for index, refusal in refusals.items():
@@ -91,32 +100,33 @@ class Children:
     def __init__(self, attempt: "Attempt") -> None:
         # Whether a request is in flight, or about to be.
         self.is_sending = False
-        # How long the task may sleep while children wait for the budget, or else 0. The server wakes it sooner.
+        # How long the task may be parked while children wait for the budget, or 0. The server may wake it
+        # sooner.
         self.budget_wait_ms = 0
         self._over_budget: list[Creation] = []
         self._attempt = attempt
         self._queue: deque[Creation] = deque()
-        # How many more the server takes. It is unknown until the server refuses one.
+        # How many more children the server accepts. The number is unknown until the server rejects one.
         self._room = math.inf
         self._ends = 0
         self._is_watching = False
-        # The children that could not start at the last look, and might if this task were parked.
+        # The children that could not start at the last check, but might start if this task were parked.
         self._blocked: set[str] = set()
 
     @property
     def are_blocked(self) -> bool:
-        """Whether this attempt may be keeping a child from running that it waits for."""
+        """Whether this attempt may be preventing a child that it waits for from running."""
         return bool(self._blocked) and any(
             not self._blocked.isdisjoint(wait.children) for wait in self._attempt.replay.waits
         )
 
     @property
     def lacks_room(self) -> bool:
-        """Whether a child waits to be created because the task has too many that are open."""
+        """Whether a child waits to be created because the task has too many open children."""
         return any(creation.is_wanted() for creation in self._queue)
 
     def watch(self) -> None:
-        """From now on, keeps `are_blocked` up to date."""
+        """Starts to poll the server in the background, which keeps `are_blocked` up to date."""
         if not self._is_watching and not self._attempt.is_check:
             self._is_watching = True
             self._attempt.spawn(self._watch())
@@ -131,12 +141,14 @@ class Children:
         self._start()
 
     async def _watch(self) -> None:
-        attempt, replay = self._attempt, self._attempt.replay
+        attempt = self._attempt
+        replay = self._attempt.replay
         await asyncio.sleep(_FIRST_WATCH_SECONDS)
         soon = replay.now() + _WATCH_SECONDS * 1000
         polls = any(wait.until is not None and wait.until < soon for wait in replay.waits)
         if attempt.number == 1 or not (polls or replay.listening):
             await asyncio.sleep(_WATCH_SECONDS)
+
         # An older server does not have this route.
         with suppress(NotFound):
             while True:
@@ -154,6 +166,7 @@ class Children:
             raise
         except MusterError:
             return
+
         self._blocked = {
             *queued["for_rule"],
             *(queued["for_worker"] if attempt.transport.needs_slot() else ()),
@@ -170,7 +183,8 @@ class Children:
     async def _ask_budget_again(self) -> None:
         await asyncio.sleep(_BUDGET_POLL_SECONDS)
         self._queue.extendleft(reversed(self._over_budget))
-        self._over_budget, self.budget_wait_ms = [], 0
+        self._over_budget = []
+        self.budget_wait_ms = 0
         self._start()
 
     def _start(self) -> None:
@@ -181,7 +195,7 @@ class Children:
             self._attempt.spawn(self._send_all())
 
     async def _send_all(self) -> None:
-        # Calls that begin together are all queued by then.
+        # Yielding once lets all calls that begin together join the first batch.
         await asyncio.sleep(0)
         while not self._attempt.has_ended and (batch := self._take_batch()):
             try:
@@ -203,12 +217,15 @@ class Children:
         return batch
 
     async def _send(self, batch: list[Creation]) -> None:
-        attempt, ends_before = self._attempt, self._ends
+        attempt = self._attempt
+        ends_before = self._ends
         self._room -= len(batch)
         answers = await request_children(attempt, [creation.request for creation in batch])
         deferred: list[Creation] = []
+
         for creation, answer in zip(batch, answers, strict=True):
-            child, refusal = answer.get("child"), answer.get("refusal") or {}
+            child = answer.get("child")
+            refusal = answer.get("refusal") or {}
             if refusal.get("setting") == "limits.open_children_max" and refusal.get("limit") != 0:
                 deferred.append(creation)
             elif not child:
@@ -226,11 +243,13 @@ class Children:
                 if has_ended(child):
                     attempt.outcomes.child_ended(child)
             else:
-                # Its race or try was over before it had a record through which the server could withdraw it.
+                # The race or the try ended before the call had a record, so the server cannot withdraw the
+                # child.
                 with suppress(MusterError):
                     await attempt.api.request(
                         "POST", f"{path_of('tasks', child['id'])}/cancel", {"reason": _UNWANTED}
                     )
+
         if deferred:
             self._queue.extendleft(reversed(deferred))
             self._room = self._ends - ends_before

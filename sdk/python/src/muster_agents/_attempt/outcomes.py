@@ -1,4 +1,6 @@
-"""The answers and the children's ends that an attempt has heard of, from its records or from events."""
+"""Collects the answers to an attempt's questions and the results of its child tasks, from records and from
+events.
+"""
 
 from collections.abc import Callable
 from contextlib import suppress
@@ -19,25 +21,27 @@ _CHILD_FIELDS = ("id", "capability", "status", "output", "output_omitted", "erro
 
 class Outcomes:
     def __init__(self, attempt: "Attempt") -> None:
-        # Grows whenever a steering message may have come.
+        # Increases whenever a steering message may have arrived.
         self.message_news = 0
-        # How many listeners are reading those messages. Parking the task meanwhile could leave one unread.
+        # How many listeners are fetching steering messages. Parking the task during a fetch could leave one
+        # unread.
         self.message_readers = 0
         self._attempt = attempt
-        # By `question:<id>` or `child:<id>`.
+        # These three dicts have keys of the form `question:<id>` or `child:<id>`.
         self._known: dict[str, Answer | Child] = {}
         self._times: dict[str, int] = {}
         self._listeners: dict[str, Callable[[], None]] = {}
 
     def answer(self, id: str) -> Answer:
-        """Empty until it is known, as is a child."""
+        """Returns the answer to a question, or an empty dict if it is not known yet."""
         return cast(Answer, self._known.get(f"question:{id}", {}))
 
     def child(self, id: str) -> Child:
+        """Returns the result of a child task, or an empty dict if it is not known yet."""
         return cast(Child, self._known.get(f"child:{id}", {}))
 
     def time_of(self, name: str) -> int | None:
-        """When the server stored an outcome. An older server does not say."""
+        """Returns the time at which the server stored an outcome. Older servers do not report that time."""
         return self._times.get(name)
 
     def listen(self, name: str, listener: Callable[[], None]) -> None:
@@ -48,7 +52,7 @@ class Outcomes:
             self._listeners[name] = listener
 
     def answered(self, question: str, answer: Answer | None, at: str | None) -> None:
-        """An event leaves a large answer out."""
+        """Stores an answer. The server omits a large answer from its event, and that answer is then fetched."""
         if answer:
             self._announce(f"question:{question}", answer, at)
         else:
@@ -64,11 +68,14 @@ class Outcomes:
         self._attempt.changed.notify()
 
     async def refresh(self) -> None:
-        """Asks the server for what no event has brought."""
+        """Fetches the outcomes that no event has delivered."""
         await self.read_records({"records": [], "next": 0}, waiting=True)
 
     def refresh_soon(self) -> None:
-        """After a failure the task is parked in the end, and its next claim brings the outcomes."""
+        """Refreshes in the background.
+
+        Errors are ignored, because the task is eventually parked, and its next claim includes the outcomes.
+        """
 
         async def refresh() -> None:
             with suppress(MusterError):
@@ -78,11 +85,12 @@ class Outcomes:
             self._attempt.spawn(refresh())
 
     async def read_records(self, page: RecordPage, **query: Any) -> list[Record]:
-        """All records from a page on. Takes their outcomes."""
+        """Returns the records of this page and all later pages, and stores the outcomes that they include."""
         records: list[Record] = []
         while True:
             for record in page["records"]:
-                outcome, answered_at = record.pop("outcome", None), record.pop("answered_at", None)
+                outcome = record.pop("outcome", None)
+                answered_at = record.pop("answered_at", None)
                 if outcome and "question" in record:
                     self.answered(record["question"], cast(Answer, outcome), answered_at)
                 elif outcome:
@@ -95,7 +103,7 @@ class Outcomes:
             page = await self._attempt.api.request("GET", path, **query)
 
     def _announce(self, name: str, outcome: Answer | Child, at: str | None) -> bool:
-        """Returns whether it is news."""
+        """Stores an outcome and calls its listener. Returns False if the outcome was already known."""
         if name in self._known:
             return False
         self._known[name] = outcome

@@ -1,4 +1,6 @@
-"""Interrupts an attempt's handler, says why, and knows when its code has stopped running."""
+"""Interrupts an attempt's handler, records the reason, and detects when the handler's code has stopped
+running.
+"""
 
 import asyncio
 import math
@@ -25,10 +27,10 @@ CLAIM_ENDED = ("claim_lost", "task_not_active")
 
 
 def reason_of(given: object) -> StopReason:
-    """Translates the reason of a revocation, or the task's status in a refusal."""
+    """Converts the reason of a revoked claim, or the task status in an error response, into a `StopReason`."""
     if given == "cancelled":
         return "cancelled"
-    # Only its deadline fails a task that has a live claim.
+    # A task with a live claim can only fail because of its deadline.
     return "deadline" if given in ("deadline", "failed") else "lost"
 
 
@@ -41,18 +43,18 @@ class Stop:
         self.handler: asyncio.Task[Any] | None = None
         self.has_started = False
         self.was_interrupted = False
-        # Whether the watchdog has given the claim up.
+        # Whether the watchdog has released the claim.
         self.is_abandoned = False
-        # When the handler's timeout is over, by `time.monotonic()`.
+        # The time at which the handler's timeout ends, on the clock of `time.monotonic()`.
         self.timeout_at = math.inf
         self._loop = loop
         self._has_raised = False
-        # The handler, its steps' functions and their threads.
+        # Counts the handler, the functions of its steps, and their threads.
         self._running = 0
         self._left = Notifier()
 
     def announce(self, reason: StopReason | None) -> None:
-        """Any thread may call this. The first reason counts."""
+        """Marks the attempt as ended. Any thread may call this, and only the first reason is kept."""
         if not self.ended.is_set():
             self.reason = reason
             self.ended.set()
@@ -69,7 +71,7 @@ class Stop:
                 handler.cancel()
 
         if asyncio.current_task() is handler:
-            # The operation that has ended the attempt usually raises by itself.
+            # The operation that ended the attempt usually raises the cancellation itself.
             self._loop.call_soon(cancel)
         else:
             cancel()

@@ -1,4 +1,4 @@
-"""What an attempt needs from its connection, and how it reads the server's times and refusals."""
+"""The interface through which an attempt reaches the server, and helpers for the server's times and errors."""
 
 from collections.abc import Callable
 from typing import Protocol
@@ -27,21 +27,23 @@ class Transport(Protocol):
 
 
 def server_clock(task: TaskView) -> Callable[[], int]:
-    """Timers are compared with the server's times. By a clock that is behind, a timely event would seem late."""
+    """Returns a clock that is not behind the server's.
+
+    Timeouts are compared with the server's timestamps. With a slow clock, an event that came in time would
+    seem late.
+    """
     behind_ms = ms_of(task["updated_at"]) - now_ms() if "updated_at" in task else 0
     return now_ms if behind_ms < _SKEW_MS_MIN else lambda: now_ms() + behind_ms
 
 
 def refusal_of(error: MusterError, records: list[Record]) -> MusterError:
-    """Names the step whose record the server has refused."""
+    """Returns an error that names the step whose record the server rejected."""
     if not records or not (name := records[-1]["name"]):
         return error
-    hint = (
-        (
+    hint = ""
+    if error.code == "payload_too_large":
+        hint = (
             " The server setting `limits.step_result_bytes_max` is the maximum size of a step result. Store "
             "large data as a file."
         )
-        if error.code == "payload_too_large"
-        else ""
-    )
     return MusterError(f"step {name!r} cannot be stored: {error}{hint}", error.code, {"step": name})

@@ -1,4 +1,8 @@
-"""An attempt without a claim: it replays a task's records, runs no step, sends nothing, and stops where they end."""
+"""A dry run of a parked task, for `muster-agents check`.
+
+It replays the task's step records without claiming the task. It runs no step, sends nothing, and stops where
+the records end.
+"""
 
 import asyncio
 import time
@@ -19,7 +23,8 @@ from .._shared.parts import Part, WorkerPart
 
 T = TypeVar("T")
 
-# As long as a worker holds a waiting task, in which other branches go on and a short sleep ends.
+# A real worker keeps a waiting task for this long, during which other branches continue and a short sleep
+# ends.
 _HOLD_SECONDS = 2
 
 
@@ -27,7 +32,7 @@ class ReadOnlyApi(Api):
     async def request(
         self, method: str, path: str, body: Mapping[str, object] | None = None, **query: Any
     ) -> Any:
-        # Signing a file's address stores nothing.
+        # Signing a file's URL is a POST request, but changes nothing.
         if path.startswith("/api/v1/files/") and path.endswith("/url"):
             return await super().request(method, path, body, **query)
         if method != "GET":
@@ -35,7 +40,7 @@ class ReadOnlyApi(Api):
                 "this request was blocked, because `muster-agents check` must not change data on the server",
                 "read_only",
             )
-        # A steering message that has no record would lead the handler beyond its records.
+        # A steering message without a record would lead the handler beyond its records, so none is returned.
         return [] if query.get("steering") else await super().request(method, path, **query)
 
 
@@ -59,7 +64,7 @@ def has_function(scope: Scope) -> bool:
 
 
 def _must_be_reached(record: Record) -> bool:
-    # A cleanup followed a failure that a later try need not have.
+    # A cleanup step ran after a failure, which a later try does not have to repeat.
     if record["kind"] == "message" or record.get("left_behind") or record.get("cleanup"):
         return False
     if record["key"].startswith(STARTED):
@@ -71,11 +76,11 @@ class CheckAttempt(Attempt):
     is_check = True
 
     def __init__(self, api: ReadOnlyApi, claim: Assignment, added: Mapping[str, Any]) -> None:
-        """`added` has a result for each step that the new code has added, by its name."""
+        """`added` maps the name of each step that the new code has added to a mock result."""
         super().__init__(_NoTransport(api, Negotiator(api)), claim)
-        # The records as the server has them, by their keys.
+        # The records as the server stores them, by key.
         self.stored: dict[str, Record] = {}
-        # What the handler has written that a replay takes to be in the stream already.
+        # The output that the replay dropped, because it assumes that the stream already has it.
         self.dropped: list[Part] = []
         self.has_returned = False
         self.error: BaseException | None = None
@@ -87,17 +92,17 @@ class CheckAttempt(Attempt):
 
     @property
     def stops(self) -> list[Scope]:
-        """The operations at which the handler's branches stand."""
+        """The operations at which the handler's branches have stopped."""
         return [scope for scope in self._stops if scope.is_open]
 
     @property
     def has_stopped(self) -> bool:
-        """Whether the handler has ended, or all its operations wait."""
+        """Whether the handler has ended, or all of its operations have stopped."""
         return self._is_over or (self.replay.is_waiting and len(self.replay.waits) == len(self.stops))
 
     @property
     def unreached(self) -> list[Record]:
-        """The records that the handler has yet to come to, without those inside steps."""
+        """The records that the handler has not reached yet, excluding those inside steps."""
         races = {outer.key for scope in self.stops for outer in scope.path if outer.operation.kind == "race"}
         return [
             record
@@ -117,7 +122,9 @@ class CheckAttempt(Attempt):
         await self.changed.until(lambda: self.has_stopped, deadline - time.monotonic())
 
     async def await_other_branches(self, deadline: float) -> None:
-        """A branch may be at work between two operations, and still come to the records that are unreached."""
+        """Waits for branches that are running between two operations, and may still reach the remaining
+        records.
+        """
         while not self._is_over and self.unreached and time.monotonic() < deadline:
             if not await self.changed.wait(_HOLD_SECONDS):
                 return
@@ -130,7 +137,9 @@ class CheckAttempt(Attempt):
         super().close()
 
     async def run_in(self, scope: Scope, work: Callable[[], Awaitable[T]]) -> T:
-        """Every step's function is called through this method, so none runs."""
+        """Runs the handler, but returns mock results for steps. Every step's function is called through this
+        method.
+        """
         if scope.parent:
             return cast(T, self._added[scope.operation.label])
         return await super().run_in(scope, work)
@@ -144,18 +153,22 @@ class CheckAttempt(Attempt):
     ) -> AsyncIterator[tuple[Scope, Record]]:
         try:
             async with super().operation(operation, within) as (scope, record):
-                # Questions and calls go on as far as `wait`, since they first compare themselves with their records.
+                # Questions and calls only stop in `wait`, because they must first be compared with their
+                # records.
                 needs_stop = has_function(scope) or operation.kind in ("sleep", "event")
                 if needs_stop and not is_finished(record) and not self._may_pass(scope):
                     await self._stop(scope, Wait())
                 yield scope, record
         finally:
-            # The operation that has caused the fault is the first to end after it.
+            # The operation that caused the fatal error is the first one to end after it.
             if self.fault and not self.diverged:
                 self.diverged = operation
 
     async def wait(self, scope: Scope, wait: Wait, condition: Callable[[], object]) -> None:
-        await (super().wait(scope, wait, condition) if self._may_pass(scope) else self._stop(scope, wait))
+        if self._may_pass(scope):
+            await super().wait(scope, wait, condition)
+        else:
+            await self._stop(scope, wait)
 
     async def write(self, part: WorkerPart) -> None:
         if self.scope().is_replaying:
@@ -167,10 +180,10 @@ class CheckAttempt(Attempt):
         return self.has_ended or ((self.has_returned or self.error is not None) and not self.replay.working)
 
     def _may_pass(self, scope: Scope) -> bool:
-        """Whether an operation without a finished record may end."""
+        """Returns whether an operation without a finished record may end, instead of stopping its branch."""
         operation = scope.operation
         if scope.is_restored:
-            # A checkpoint shows that a call has ended only by its order.
+            # In a record from a checkpoint, only the end order shows that a call has ended.
             return operation.kind == "call" and scope.order is not None
         is_added = operation.kind == "step" and operation.label in self._added
         is_short = operation.kind == "sleep" and int(operation.digest or 0) <= _HOLD_SECONDS * 1000

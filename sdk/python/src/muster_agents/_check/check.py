@@ -28,7 +28,9 @@ class Check:
         self._slots = asyncio.Semaphore(_REPLAYS_AT_ONCE)
 
     async def run(self, apis: Sequence[ReadOnlyApi]) -> list[Object]:
-        """Each task that one of these keys may replay, with its finding."""
+        """Returns each parked task that one of the API keys can replay, merged with the finding for that
+        task.
+        """
         parked: dict[str, tuple[ReadOnlyApi, ParkedTask]] = {}
         try:
             for api in apis:
@@ -40,11 +42,13 @@ class Check:
         return [task | asdict(finding) for (_, task), finding in zip(parked.values(), findings, strict=True)]
 
     async def _check(self, api: ReadOnlyApi, task: ParkedTask) -> Finding:
-        capability, version = task["capability"], task["version"]
+        capability = task["capability"]
+        version = task["version"]
         alike = [served for served in self._registrations if served.serves(capability)]
         serving = [served for served in alike if version in (None, served.version, *served.continues)]
         if not serving:
             return unserved(capability, version, bool(alike))
+
         try:
             return await self._replay(api, task["id"], serving[0])
         except NotFound:
@@ -56,7 +60,8 @@ class Check:
         path = f"{path_of('tasks', id)}/replay"
         async with self._slots:
             claim: Assignment = await api.request("GET", path)
-            # Such a task begins anew. Its handler would do all its work here, with nothing to compare.
+            # A task without records starts from the beginning, so there is nothing to compare the handler
+            # with.
             if not claim.get("records") and not claim.get("checkpoint"):
                 return OK
             streamed = (await api.turn(id))["parts"]
@@ -64,13 +69,16 @@ class Check:
             await attempt.start(lambda: call_handler(served, attempt))
             deadline = time.monotonic() + self._timeout_seconds
             await attempt.until_stopped(deadline)
+
         try:
-            # Without a slot, since this mostly waits.
+            # This runs outside the semaphore, because it mostly waits.
             await attempt.await_other_branches(deadline)
             finding = judge(attempt, streamed)
         finally:
             attempt.close()
-        # A task that was claimed meanwhile may have a newer stream than records, or have refused a read.
+
+        # If a worker claimed the task in the meantime, its stream may be newer than the records, or a read
+        # may have failed.
         if finding != OK and (await api.request("GET", path))["attempt"] != claim["attempt"]:
             return RESUMED
         return finding

@@ -1,4 +1,6 @@
-"""Judges a replay that has stopped: what would go wrong with its task, and what to do. It does no I/O."""
+"""Examines a dry run that has stopped, and says what would go wrong with its task and what to do. It does no
+I/O.
+"""
 
 from collections.abc import Iterable
 from dataclasses import dataclass
@@ -21,7 +23,7 @@ class Finding:
     verdict: Verdict
     reason: str | None = None
     step: str | None = None
-    """The name of the operation that it is about."""
+    """The name of the operation that the finding is about."""
     problem: str | None = None
     advice: str | None = None
 
@@ -50,22 +52,26 @@ def unreadable(error: BaseException) -> Finding:
 
 
 def judge(attempt: CheckAttempt, streamed: list[Part]) -> Finding:
-    """`streamed` are the parts that readers have for good."""
+    """Returns the finding for a dry run. `streamed` has the parts that are permanently in the task's stream."""
     unreached = attempt.unreached
     if attempt.has_ended and not attempt.fault:
         return RESUMED
     if error := attempt.fault or attempt.error:
         return _judge_error(attempt, error, unreached)
+
     if unreached and not attempt.has_stopped:
         problem = f"The handler did not reach {_recorded(unreached[0])} in time."
         advice = "Move slow work into a step, or increase the timeout of the check."
         return Finding("unchecked", "timeout", unreached[0]["name"], problem, advice)
+
     steps = [scope for scope in attempt.stops if has_function(scope) and scope.is_restored]
     failed = [scope for scope in steps if attempt.stored[scope.key]["status"] not in ("running", "waiting")]
-    # The way to what began after a failed step leads through that step.
+    # Operations that began after a failed step can only be reached by running that step, so they were not
+    # skipped.
     passed = [record for record in unreached if all(record.get("began", 0) < scope.began for scope in failed)]
     if passed:
         return _judge_passed(attempt, passed[0])
+
     if error := _error_at_end(attempt):
         return _judge_error(attempt, error, unreached)
     if not _has_same_text(attempt, text_of(streamed)):
@@ -78,6 +84,7 @@ def judge(attempt: CheckAttempt, streamed: list[Part]) -> Finding:
             f"changed. {_NEW_VERSION}"
         )
         return Finding("diverges", "output_differs", None, problem, advice)
+
     hiding = failed if unreached else [scope for scope in steps if attempt.replay.records.inside(scope.key)]
     if hiding:
         outer = hiding[0].path[1].operation
@@ -90,8 +97,10 @@ def judge(attempt: CheckAttempt, streamed: list[Part]) -> Finding:
 
 
 def _named(kind: str, name: str) -> str:
-    """A sleep has no name, and a question without an id is named after its kind."""
-    return f"{kind or 'map'} {name!r}" if name not in ("", kind) else kind or "map"
+    """Describes an operation. A sleep has no name, and a question without an id is named after its kind."""
+    if name in ("", kind):
+        return kind or "map"
+    return f"{kind or 'map'} {name!r}"
 
 
 def _recorded(record: Record) -> str:
@@ -105,10 +114,11 @@ def _judge_error(attempt: CheckAttempt, error: BaseException, unreached: list[Re
         return Finding("diverges", "replay_diverged", step, problem, _NEW_VERSION)
     if isinstance(error, NotFound | Unauthorized | Conflict | Unavailable):
         return unreadable(error)
+
     step = unreached[0]["name"] if unreached else None
     place = f"before {_recorded(unreached[0])}" if unreached else "after its recorded operations"
     problem = f"The handler raises {type(error).__name__} {place}: {error}"
-    # A task that waits for its next try may have raised the same on the old code.
+    # A task that waits for its next try may have raised the same error with the old code.
     is_new = unreached or attempt.stops or isinstance(error, Fatal)
     if is_new and not isinstance(error, Retry):
         return Finding("diverges", "raises", step, problem, _NEW_VERSION)
@@ -116,14 +126,17 @@ def _judge_error(attempt: CheckAttempt, error: BaseException, unreached: list[Re
 
 
 def _judge_passed(attempt: CheckAttempt, record: Record) -> Finding:
-    """For a record that the replay has not come to."""
-    recorded, step = _recorded(record), record["name"]
+    """Returns the finding for a record that the replay has skipped."""
+    recorded = _recorded(record)
+    step = record["name"]
     if attempt.has_returned:
         return Finding("diverges", "ends_early", step, f"The handler ends before {recorded}.", _NEW_VERSION)
+
     new = next((outer for scope in attempt.stops for outer in scope.path[1:] if not outer.is_restored), None)
     if not new:
         return Finding("diverges", "left_behind", step, f"The handler skips {recorded}.", _NEW_VERSION)
-    kind, name = new.operation.kind, new.operation.label
+    kind = new.operation.kind
+    name = new.operation.label
     problem = f"The handler reaches a new {_named(kind, name)} before {recorded}"
     if kind == "step":
         advice = (
@@ -134,13 +147,17 @@ def _judge_passed(attempt: CheckAttempt, record: Record) -> Finding:
     if _error_at_end(attempt):
         problem += ", and would fail with replay_diverged."
         return Finding("diverges", "replay_diverged", step, problem, _NEW_VERSION)
+
     return Finding(
         "diverges", "left_behind", step, f"{problem}, so the recorded operation may run again.", _NEW_VERSION
     )
 
 
 def _error_at_end(attempt: CheckAttempt) -> ReplayDiverged | None:
-    """What a worker would raise as it completes or parks the task. It does neither while a step has to run."""
+    """Returns the error that a worker would raise when it completes or parks the task.
+
+    A worker does neither while a step still has to run.
+    """
     try:
         if attempt.has_returned:
             attempt.replay.check_output(attempt.replay.root)
@@ -152,9 +169,11 @@ def _error_at_end(attempt: CheckAttempt) -> ReplayDiverged | None:
 
 
 def _has_same_text(attempt: CheckAttempt, streamed: str) -> bool:
-    """The handler's own text must be in the stream in its order, and the records must account for the rest."""
+    """Returns whether the stream has the handler's own text in order, and the records account for the rest of
+    it.
+    """
     at = 0
-    # Parts with an id are folded into the place of their first.
+    # Parts with an id are skipped, because the stream merges them into the first part with that id.
     for piece in (text_of([part]) for part in attempt.dropped if "id" not in part):
         if (found := streamed.find(piece, at)) < 0:
             return False
@@ -167,7 +186,11 @@ def _has_same_text(attempt: CheckAttempt, streamed: str) -> bool:
 
 
 def _have_all_output(records: Iterable[Record]) -> bool:
-    """No record has what an open step or call, an earlier try, a race's loser or a checkpoint's step streamed."""
+    """Returns whether the records contain everything that their operations streamed.
+
+    They lack the output of open steps and calls, earlier tries, losing race branches, and steps from a
+    checkpoint.
+    """
 
     def has_all(record: Record) -> bool:
         if record["kind"] == "call":

@@ -1,4 +1,4 @@
-"""Submits tasks and reads their answers, with asyncio."""
+"""The asyncio client, which submits tasks and reads their results."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ from .selection import BulkAction, BulkResult, OpenQuestion, QuestionFilter, Tas
 if TYPE_CHECKING:
     from typing_extensions import Unpack
 
-# A reader that resumes here gets only the stream's end.
+# A reader that resumes at this sequence number receives only the end of the stream.
 _AFTER_ALL_CHUNKS = str(2**53 - 1)
 
 
@@ -70,8 +70,9 @@ class AsyncTaskHandle(Generic[Output]):
         stored_seq = 0
         yielded_seq = 0
         first_text_seq = math.inf
-        # Stored parts are held back until all are read, since a restart among them may take some back.
+        # Stored parts are buffered until all of them are read, because a restart among them may discard some.
         held: list[Part] = []
+
         async with aclosing(self._api.events(f"{self._path}/stream?parts=true", "0")) as events:
             async for name, data in events:
                 if name == "stream.joined":
@@ -84,7 +85,9 @@ class AsyncTaskHandle(Generic[Output]):
                 elif name == "stream.restart" and "restored" in data:
                     if yielded_seq > 0:
                         yield {"type": "restart", "keep_seq": 0, "restored": True}
-                    held, yielded_seq, first_text_seq = [], 0, math.inf
+                    held = []
+                    yielded_seq = 0
+                    first_text_seq = math.inf
                 elif name == "stream.restart":
                     keep_seq = data["keep_seq"]
                     held = [
@@ -102,7 +105,8 @@ class AsyncTaskHandle(Generic[Output]):
                     if data["seq"] >= stored_seq:
                         for part in held:
                             yield part
-                        held, yielded_seq = [], data["seq"]
+                        held = []
+                        yielded_seq = data["seq"]
                 elif name == "stream.error":
                     raise TaskFailed.of(data["error"])
                 elif name == "stream.done":
@@ -141,6 +145,7 @@ class AsyncTaskHandle(Generic[Output]):
                 raise TimeoutError(
                     f"task {self.id} has not ended yet: call result() again to keep waiting"
                 ) from None
+
         async with aclosing(self._api.events(f"{self._path}/stream", _AFTER_ALL_CHUNKS)) as events:
             async for name, data in events:
                 if name == "stream.error":
@@ -222,7 +227,7 @@ class AsyncTaskHandle(Generic[Output]):
 def _handle_of(
     api: Api, task: TaskView, options: Mapping[str, Any], task_type: TaskType | None
 ) -> AsyncTaskHandle:
-    # Muster knows a random key only from an earlier try of this very submission.
+    # If the library generated the key, the task can only have existed because this very request was retried.
     return AsyncTaskHandle(api, task["id"], bool(options.get("key") and task.get("existed")), task_type)
 
 
@@ -378,7 +383,10 @@ class AsyncClient(MarketplaceClient):
         The target can be a capability name, an agent, a deal, or a `TaskType`. You can also pass a handler function
         that declares its input type.
         """
-        name, task_type, given, *_ = callee_of(target, options)
+        callee = callee_of(target, options)
+        name = callee.name
+        task_type = callee.task_type
+        given = callee.options
         if conversation is not None:
             return await self.conversation(conversation, user).send(input, task_type or name, **given)
         form = encode_input(task_type, input) if task_type else to_json(input)
@@ -484,7 +492,9 @@ class AsyncClient(MarketplaceClient):
         For the "answer" action, `question` is the id of the question and `value` is the answer. Set `dry_run` to
         count the matching tasks without changing them. `on_progress` is called after every 100 tasks.
         """
-        request = {"action": action, "question": question, **({} if value is ... else {"value": value})}
+        request: Object = {"action": action, "question": question}
+        if value is not ...:
+            request["value"] = value
         return await selection.bulk(self._api, request, filter, dry_run, on_progress)
 
     async def notify(self, tags: Tags, name: str, body: Any = None, *, key: str | None = None) -> int:
@@ -570,7 +580,8 @@ class AsyncClient(MarketplaceClient):
         `run_schedule` returns a dict with an `outcome` field. If the schedule created a task, the `task_id` field
         contains the task's id. Otherwise, the `reason` field explains why no task was created.
         """
-        path, body = f"{path_of('schedules', name)}/run", {"idempotency_key": uuid.uuid4().hex}
+        path = f"{path_of('schedules', name)}/run"
+        body = {"idempotency_key": uuid.uuid4().hex}
         return dict(await self._api.request("POST", path, body, external_client=user))
 
     async def delete_schedule(self, name: str, *, user: str | None = None) -> bool:
@@ -605,6 +616,7 @@ class AsyncClient(MarketplaceClient):
         body = without_none(
             peerId=user, targets=targets, metadata=claims, tags=to_json(tags), expiresInSec=seconds
         )
+
         try:
             return str((await self._api.request("POST", "/v1/tokens", body))["token"])
         except Unauthorized as error:

@@ -1,4 +1,6 @@
-"""Turns the presence of `agents:discovery` into one change for each agent that comes or goes."""
+"""Turns the presence events of the `agents:discovery` channel into one change for each agent that comes or
+goes.
+"""
 
 import asyncio
 from collections.abc import AsyncGenerator
@@ -15,28 +17,35 @@ _FIELDS = ("did", "name", "capabilities", "base_price", "reputation", "status")
 class Presence:
     def __init__(self, capability: str | None) -> None:
         self._capability = capability
-        # For each agent that is online, the metas of its connections by their references.
+        # For each online agent, the Phoenix presence metadata of each of its connections, by `phx_ref`.
         self._online: dict[str, dict[str, Object]] = {}
 
     def apply(self, event: str, payload: Object) -> list[AgentChange]:
-        """Every join brings the whole state, which shows what has changed while the socket was away."""
+        """Returns the changes that an event causes.
+
+        The server sends the full state after every join, which reveals what changed while the socket was
+        disconnected.
+        """
         if event == "presence_state":
             after = {id: _metas(payload, id) for id in (*self._online, *payload)}
         elif event == "presence_diff":
-            joins, leaves = payload["joins"], payload["leaves"]
+            joins = payload["joins"]
+            leaves = payload["leaves"]
             after = {id: self._online.get(id, {}) | _metas(joins, id) for id in (*joins, *leaves)}
             for id in leaves:
                 for reference in _metas(leaves, id):
                     after[id].pop(reference, None)
         else:
             return []
+
         changes = []
         for id, metas in after.items():
             before = self._online.pop(id, {})
             if metas:
                 self._online[id] = metas
             if bool(metas) != bool(before):
-                changes.append(self._change(id, [*(metas or before).values()][-1], bool(metas)))
+                latest_meta = list((metas or before).values())[-1]
+                changes.append(self._change(id, latest_meta, bool(metas)))
         return changes
 
     def _change(self, id: str, meta: Object, is_online: bool) -> AgentChange:
@@ -60,6 +69,7 @@ async def watch_agents(api: Api, capability: str | None) -> AsyncGenerator[Agent
     view = {} if capability is None else {"presence": {"capability": capability}}
     running = asyncio.create_task(Channel(api, "/socket", "agents:discovery", view).run(None, on_event))
     running.add_done_callback(lambda _: changes.put_nowait(None))
+
     try:
         while change := await changes.get():
             yield change

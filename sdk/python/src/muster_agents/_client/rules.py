@@ -1,4 +1,4 @@
-"""An owner's limits on their tasks, and the sums of what those use."""
+"""Rules, which are an owner's limits on their tasks, and queries for the usage totals of those tasks."""
 
 from collections.abc import Mapping
 from datetime import date, timedelta, tzinfo

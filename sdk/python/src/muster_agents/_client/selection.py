@@ -31,7 +31,7 @@ class QuestionFilter(TypedDict, total=False):
     user: str
 
 
-# Python 3.10 lacks NotRequired, so the optional fields of a question are in its base.
+# Python 3.10 lacks NotRequired, so the optional fields of a question are in a base class.
 class _QuestionDetails(TypedDict, total=False):
     prompt: str
     schema: Object
@@ -105,7 +105,7 @@ def _filter_text(value: Any) -> str:
 def fields_of(given: Mapping[str, Any], names: Container[str] = TaskFilter.__optional_keys__) -> Object:
     fields = {}
     for name, value in given.items():
-        # Left out in silence, either would select more tasks than were meant.
+        # Silently dropping an unknown name or a None would select more tasks than the caller meant.
         if name not in names or value is None:
             raise TypeError(
                 f"{name}={value!r} is not a valid task filter: the name must be a key of `TaskFilter`, and the "
@@ -136,13 +136,16 @@ async def bulk(
 
 
 def event_request(name: str, body: Any, key: str | None) -> Object:
-    """Without a key of the caller's, a random one makes the library's own repeats safe."""
+    """Builds the request for an event. If the caller passes no key, a random one makes the library's retries
+    safe.
+    """
     return {"name": name, "body": to_json(body), "key": key or uuid.uuid4().hex}
 
 
 async def notify(api: Api, tags: Tags, event: Object) -> int:
     request = {**event, "tags": to_json(dict(tags))}
-    count, refused = 0, []
+    count = 0
+    refused = []
     while True:
         page = await api.request("POST", "/api/v1/events", request)
         count += int(page["tasks"])
@@ -150,6 +153,7 @@ async def notify(api: Api, tags: Tags, event: Object) -> int:
         request["cursor"] = page["cursor"]
         if not page["cursor"]:
             break
+
     if refused:
         message = f"{count} tasks received the event, but {len(refused)} rejected it: {refused[0]['message']}"
         raise Conflict(message, refused[0]["code"], {"refused": refused})

@@ -1,4 +1,6 @@
-"""The client for code without asyncio. It runs the asynchronous one, which documents the methods, in a thread."""
+"""The synchronous client. It runs `AsyncClient` in a background thread, and shares that class's
+documentation.
+"""
 
 from __future__ import annotations
 

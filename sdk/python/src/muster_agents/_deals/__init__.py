@@ -1,1 +1,1 @@
-"""The statements that agents sign and the rules by which they bargain, without I/O."""
+"""The texts that agents sign in a price negotiation, and the rules by which they bargain. It does no I/O."""

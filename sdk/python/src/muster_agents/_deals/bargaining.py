@@ -1,7 +1,8 @@
-"""Chooses the moves of a buyer with a limit, and of a seller with a floor. Amounts are in millionths.
+"""Chooses the moves of a buyer with a maximum price (limit), and of a seller with a minimum price (floor).
 
-The signed price is the mean of both sides' latest offers. A counteroffer is therefore chosen so that this mean, which
-the other side can accept, is within the bound. The counteroffer itself may lie beyond it.
+The agreed price is the mean of both sides' latest offers. A counteroffer is therefore chosen so that this
+mean, which the other side can accept, is within the limit or floor. The counteroffer itself may lie beyond
+it. Amounts are in millionths.
 """
 
 from dataclasses import dataclass
@@ -43,10 +44,9 @@ class Offers:
 
     @staticmethod
     def of(negotiation: Negotiation) -> "Offers":
-        buyer, seller = (
-            [offer for offer in negotiation["offers"] if offer["agent_id"] == agent]
-            for agent in (negotiation["client_agent_id"], negotiation["provider_agent_id"])
-        )
+        offers = negotiation["offers"]
+        buyer = [offer for offer in offers if offer["agent_id"] == negotiation["client_agent_id"]]
+        seller = [offer for offer in offers if offer["agent_id"] == negotiation["provider_agent_id"]]
         return Offers(
             [micros_of(offer["amount"]) for offer in buyer],
             [micros_of(offer["amount"]) for offer in seller],
@@ -56,7 +56,7 @@ class Offers:
 
     @property
     def price(self) -> int:
-        """The amount that an acceptance signs."""
+        """The price that is agreed if the latest offer is accepted."""
         return (self.buyer[-1] + self.seller[-1]) // 2 if self.seller else self.buyer[-1]
 
 
@@ -72,8 +72,11 @@ def buyer_move(offers: Offers, limit: int) -> Move:
 def seller_move(offers: Offers, price: int, floor: int) -> Move:
     if offers.is_signed and offers.price >= (floor if offers.seller else price):
         return Accept()
+
     bid = offers.buyer[-1]
-    amount = max(2 * floor - bid, 0 if offers.seller else min(price, 2 * max(bid, floor)))
+    # The first counteroffer aims higher. Later ones make the mean equal to the floor.
+    opening_amount = 0 if offers.seller else min(price, 2 * max(bid, floor))
+    amount = max(2 * floor - bid, opening_amount)
     if len(offers.seller) < _SELLER_OFFERS_MAX and amount <= offers.amount_max:
         return Counter(amount)
     return Reject("the offer is too low")

@@ -1,4 +1,6 @@
-"""Builds the texts that docs/signing.md defines. The library never signs a text that a server has supplied."""
+"""Builds the texts that agents sign, as docs/signing.md defines them. The library never signs text from a
+server.
+"""
 
 import hashlib
 import json
@@ -6,7 +8,7 @@ from decimal import Decimal
 
 
 def offer_statement(session: str, signer: str, number: int, amount: int, terms: object) -> str:
-    """`number` counts only the signer's offers, from 1."""
+    """Returns the text for an offer. `number` counts only the signer's own offers, starting at 1."""
     return _statement("negotiation.offer", session, signer, number, amount, _hash(terms))
 
 
@@ -36,7 +38,9 @@ def canonical_json(value: object) -> str:
 
 
 def _number(value: float) -> str:
-    """Python chooses the same digits as JavaScript, but uses exponents for other ranges."""
+    """Formats a number as JavaScript does. Python chooses the same digits, but switches to exponents at other
+    sizes.
+    """
     if value == 0:
         return "0"
     return format(Decimal(repr(value)), "f" if 1e-6 <= abs(value) < 1e21 else "e").removesuffix(".0")

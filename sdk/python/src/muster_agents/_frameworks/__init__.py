@@ -1,1 +1,1 @@
-"""What the integrations of all agent frameworks share."""
+"""Code that the integrations of all agent frameworks share."""

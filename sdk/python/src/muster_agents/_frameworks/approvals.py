@@ -1,4 +1,4 @@
-"""Asks for the approval of a tool call."""
+"""Asks a person to approve a tool call. The approver is the task's client or its owner."""
 
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -11,13 +11,13 @@ from .._shared.documents import Question
 from .._shared.values import without_none
 from .._worker.task import Respondent
 
-# The approver of the run that the caller is in. A run inside a tool inherits it.
+# The approver of the current framework run. A run inside a tool inherits it.
 current_approver: ContextVar[Respondent] = ContextVar("muster_approver", default="client")
 
 
 @contextmanager
 def approving(approver: Respondent, *, was_ignored: bool) -> Iterator[None]:
-    """Sets the approver during a run. `was_ignored` means that older libraries asked the client instead."""
+    """Sets the approver during a run. `was_ignored` means that older releases asked the client instead."""
     approver_token = current_approver.set(approver)
     former_token = formerly_asked_client.set(was_ignored and approver != "client")
     try:
@@ -37,5 +37,7 @@ async def ask_approval(
 
 
 def denial_message(reason: str) -> str:
-    """A bare reason, such as "Already refunded", could pass for the tool's result."""
+    """Explains a denial to the model. A bare reason, such as "Already refunded", could pass for the tool's
+    result.
+    """
     return f"The tool call was denied. Reason: {reason}"

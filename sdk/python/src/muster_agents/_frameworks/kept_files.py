@@ -1,13 +1,15 @@
-"""Keeps the content of stored files out of a framework's messages where those are stored, and puts it back.
+"""Removes file contents from a framework's messages before they are saved, and restores them when they are
+loaded.
 
-A stored message has a note in place of each file, and the state lists the files. A note stays if its file was deleted
-or is beyond the history's budget, and a library that does not know the list still reads valid messages.
+A saved message has a placeholder text for each file, and the saved state lists the files. A placeholder stays
+if its file was deleted or exceeds the history's size limit. An older release that ignores the list still
+reads valid messages.
 """
 
 import copy
 import math
 from collections.abc import Callable
-from typing import Any, TypedDict, TypeVar, cast
+from typing import Any, NamedTuple, TypedDict, TypeVar, cast
 
 from .._attempt.attempt import Attempt
 from .._messages.files import File
@@ -20,58 +22,81 @@ T = TypeVar("T")
 
 
 class KeptState(TypedDict, total=False):
-    """The fields that every framework keeps for the next turn."""
+    """The fields that every framework saves for the next turn."""
 
-    upto: str  # The turn that kept the state.
-    files: list[FilePart]  # The stored files whose notes are in the messages.
+    upto: str  # The id of the turn that saved the state.
+    files: list[FilePart]  # The stored files whose placeholders are in the messages.
+
+
+class _LoadedFile(NamedTuple):
+    # The framework's content item with the file, and the item with the file's placeholder.
+    item: Any
+    placeholder: Any
+    # How many occurrences of the placeholder may be replaced with the file.
+    restores_max: float
 
 
 class KeptFiles:
-    """`as_file` and `as_text` give the framework's items for the content of a user's message."""
+    """Swaps files and their placeholders. `as_file` and `as_text` build the framework's items for a user
+    message.
+    """
 
     def __init__(
         self, attempt: Attempt, as_file: Callable[[File], Any], as_text: Callable[[str], Any]
     ) -> None:
-        # For the new turns. They are read first, since the budget goes to the newest files.
+        # Loads the files of the new turns. Those are read first, because the newest files have priority.
         self.attachments = Attachments(transfers_of(attempt))
-        # For the next state, oldest first.
+        # The file references for the next saved state, oldest first.
         self.references: list[FilePart] = []
-        self._as_file, self._as_text = as_file, as_text
-        # For each file that is loaded: its item, its note's item, and how often it may be restored.
-        self._forms: list[tuple[Any, Any, float]] = []
+        self._as_file = as_file
+        self._as_text = as_text
+        self._forms: list[_LoadedFile] = []
 
     async def load(self, state: KeptState, *, restores_new: bool = False) -> None:
-        """`restores_new`: the messages for `restored` have those of the new turns too."""
+        """Loads the files that a saved state lists.
+
+        Set `restores_new` if the messages that are passed to `restored` also include those of the new turns.
+        """
         new = [part for part in self.attachments.loaded if File.of(part, True).suits_frameworks()]
         earlier = copy.deepcopy(state.get("files", []))
         self.references = [*state.get("files", []), *map(_reference_of, new)][-FILES_MAX:]
         await self.attachments.load(earlier)
-        restored = [_reference_of(it) for it in [*earlier, *(new if restores_new else [])] if "file_id" in it]
-        for part in {str(_reference_of(it)): it for it in [*earlier, *new] if "file_id" in it}.values():
+
+        # Only the parts whose content was loaded have a `file_id`.
+        restorable = [*earlier, *new] if restores_new else earlier
+        restored = [_reference_of(part) for part in restorable if "file_id" in part]
+        distinct = {str(_reference_of(part)): part for part in [*earlier, *new] if "file_id" in part}
+
+        for part in distinct.values():
             reference = _reference_of(part)
-            # Of a file that was sent again and again, only the last times may be within the budget.
-            times = restored.count(reference) if reference in earlier else math.inf
-            note = File.of(reference).note.removesuffix("not shown]") + "no longer shown]"
-            self._forms.append((self._as_file(File.of(part)), self._as_text(note), times))
+            # If a file was sent many times, only its last occurrences may be within the size limit.
+            restores_max = restored.count(reference) if reference in earlier else math.inf
+            placeholder = File.of(reference).note.removesuffix("not shown]") + "no longer shown]"
+            self._forms.append(
+                _LoadedFile(self._as_file(File.of(part)), self._as_text(placeholder), restores_max)
+            )
 
     def field(self) -> KeptState:
-        """What `load` needs in the next turn's state."""
+        """Returns the fields that `load` needs in the next turn's state."""
         return {"files": self.references} if self.references else {}
 
     def stripped(self, value: T) -> T:
+        """Returns the value with a placeholder for each loaded file."""
+
         def strip(item: Any) -> Any:
-            return next((note for file, note, _ in self._forms if _is_same(item, file)), item)
+            return next((file.placeholder for file in self._forms if _is_same(item, file.item)), item)
 
         return cast(T, _with_items(value, strip)) if self._forms else value
 
     def restored(self, value: T) -> T:
-        left = [times for _, _, times in self._forms]
+        """Returns the value with the loaded files instead of their placeholders."""
+        restores_left = [file.restores_max for file in self._forms]
 
         def restore(item: Any) -> Any:
-            for place, (file, note, _) in enumerate(self._forms):
-                if left[place] and _is_same(item, note):
-                    left[place] -= 1
-                    return copy.deepcopy(file)
+            for index, file in enumerate(self._forms):
+                if restores_left[index] and _is_same(item, file.placeholder):
+                    restores_left[index] -= 1
+                    return copy.deepcopy(file.item)
             return item
 
         return cast(T, _with_items(value, restore)) if self._forms else value
@@ -87,22 +112,32 @@ def _is_same(item: Any, form: Any) -> bool:
 
 
 def _with_items(value: Any, change: Callable[[Any], Any]) -> Any:
-    """Changes the items of all lists, last first. It copies only what has changed."""
+    """Applies `change` to the items of all nested lists, last item first. Only changed containers are copied."""
     if isinstance(value, list | tuple):
-        items = [_with_items(it, change) if (new := change(it)) is it else new for it in reversed(value)][
-            ::-1
-        ]
+        items = []
+        for item in reversed(value):
+            replacement = change(item)
+            items.append(_with_items(item, change) if replacement is item else replacement)
+        items.reverse()
         if all(new is old for new, old in zip(items, value, strict=True)):
             return value
         return getattr(type(value), "_make", type(value))(items)
+
     if isinstance(value, dict):
         fields = value
     else:
-        # A message, or a part of one.
+        # The value may be a framework's message, or a part of one.
         attributes = {} if isinstance(value, type) else getattr(value, "__dict__", {})
         fields = {name: attributes[name] for name in ("parts", "content") if name in attributes}
-    changed = {name: new for name, old in fields.items() if (new := _with_items(old, change)) is not old}
+
+    changed = {}
+    for name, old in fields.items():
+        new = _with_items(old, change)
+        if new is not old:
+            changed[name] = new
+
     if changed:
         value = copy.copy(value)
-        (value if isinstance(value, dict) else vars(value)).update(changed)
+        target = value if isinstance(value, dict) else vars(value)
+        target.update(changed)
     return value

@@ -14,7 +14,7 @@ from .._shared.class_paths import pin_class_paths
 from .._shared.errors import Fatal
 from .._shared.options import Amount
 
-# The names that servers of OpenAI's protocol use.
+# The names that OpenAI-compatible servers use for these counts.
 CACHED_FIELDS = ("cached_tokens", "prompt_cache_hit_tokens", "cache_read_input_tokens")
 CACHE_WRITE_FIELDS = ("cache_write_tokens", "cache_creation_tokens", "cache_creation_input_tokens")
 
@@ -43,15 +43,15 @@ class ModelMeter:
     cost: Cost | None
 
     async def acquire(self) -> None:
-        """First in the step of a request."""
+        """Waits for capacity for one request. Call this first in the request's step."""
         await meters.acquire(self.attempt, {"requests": 1})
 
     async def acquire_in_place(self) -> None:
-        """For a request in the middle of a step or a node."""
+        """Like `acquire`, for a request in the middle of a step or a LangGraph node."""
         await meters.acquire_in_place(self.attempt, {"requests": 1})
 
     async def report(self, model: str | None, usage: ModelUsage | None, requests: int = 0) -> None:
-        """`requests` are those that were sent without being acquired."""
+        """Reports tokens and cost. `requests` counts the requests that were sent without calling `acquire`."""
         amounts: dict[str, Amount | None] = {"requests": requests or None}
         if usage:
             amounts |= {meter: count or None for meter, count in asdict(usage).items()}
@@ -59,7 +59,7 @@ class ModelMeter:
             try:
                 amounts["cost"] = self._cost_of(model, usage)
             except Exception as error:
-                # A framework might swallow the error, or pay for the request again.
+                # The error is not raised, because a framework might swallow it or pay for the request again.
                 await meters.count(self.attempt, amounts)
                 self.attempt.fail_with(
                     Fatal(f"the `cost` function failed for {_describe_model(model)}: {error!r}")
@@ -74,13 +74,13 @@ class ModelMeter:
         return amount
 
 
-# Of the innermost `run` that the caller is in.
+# The meter of the innermost framework run that the caller is in.
 current_meter: ContextVar[ModelMeter] = ContextVar("muster_model_meter")
 
 
 @contextmanager
 def metering(attempt: Attempt, cost: Cost | None) -> Iterator[None]:
-    """Around a run. Without its own `cost`, it has that of the run around it."""
+    """Sets the meter for a run. A run without a `cost` function inherits that of the enclosing run."""
     outer = current_meter.get(None)
     token = current_meter.set(ModelMeter(attempt, cost or (outer.cost if outer else None)))
     try:
@@ -98,19 +98,27 @@ def stated_usage(
     cache_write: int | None,
     reasoning: int | None,
 ) -> ModelUsage | None:
-    """Returns None if the model has stated nothing, for which the frameworks have zeros."""
-    input, output, reasoning = input or 0, output or 0, reasoning or 0
-    # Some gateways leave the cache's tokens out of the input, as Anthropic does.
-    if (of_cache := (cached or 0) + (cache_write or 0)) > input:
-        input += of_cache
+    """Normalizes the reported token counts. Returns None if there are none, which frameworks report as zeros."""
+    input = input or 0
+    output = output or 0
+    reasoning = reasoning or 0
+
+    # Some gateways exclude cached tokens from the input count, as Anthropic does.
+    cache_tokens = (cached or 0) + (cache_write or 0)
+    if cache_tokens > input:
+        input += cache_tokens
+
     # Some providers bill reasoning without counting it as output. Their total includes it.
-    hidden = max(0, total - input - output) if total else reasoning if reasoning > output else 0
+    if total:
+        hidden = max(0, total - input - output)
+    else:
+        hidden = reasoning if reasoning > output else 0
     usage = ModelUsage(input, output + hidden, cached or 0, cache_write or 0, reasoning or hidden)
     return usage if usage.input_tokens or usage.output_tokens else None
 
 
 def openai_usage(stated: Any) -> ModelUsage | None:
-    """Reads the usage of chat completions or of the Responses API, as an object or a dict."""
+    """Parses the usage of a chat completion or of the Responses API, which can be an object or a dict."""
 
     def field(owner: Any, *names: str) -> Any:
         values = (

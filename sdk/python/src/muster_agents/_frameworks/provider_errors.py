@@ -8,7 +8,7 @@ from email.utils import parsedate_to_datetime
 from .._shared.errors import Fatal, Retry, make_fatal
 
 NO_FINISH_REASON = "the model's stream ended without a finish reason, so its response may be incomplete"
-# These also come within a stream, which has no status, or with the status 429.
+# These errors can also arrive inside a stream, which has no status, or with the status 429.
 PERMANENT_CODES = ("context_length_exceeded", "insufficient_quota", "invalid_prompt")
 # OpenAI's client raises these for structured output.
 _PERMANENT_CLASSES = ("LengthFinishReasonError", "ContentFilterFinishReasonError")
@@ -17,9 +17,11 @@ _RETRY_AFTER_MS_MAX = 600_000
 
 
 def decide_retry(error: Exception, is_of_model: Callable[[BaseException], bool]) -> None:
-    """Makes the error that ends a run `Fatal` if it cannot go away, or a `Retry` if the provider has named a time.
+    """Makes the error that ended a run `Fatal` if it is permanent, or a `Retry` if the provider has given a
+    delay.
 
-    This must wait until the run has ended, because the framework's own fallbacks and error handlers come first.
+    Call this only after the run has ended, so that the framework's own fallbacks and error handlers come
+    first.
     """
     cause = next(filter(is_of_model, causes_of(error)), None)
     if not cause or isinstance(error, Fatal | Retry):
@@ -33,7 +35,7 @@ def decide_retry(error: Exception, is_of_model: Callable[[BaseException], bool])
 
 
 def causes_of(error: BaseException) -> list[BaseException]:
-    """The error and those that it wraps, outermost first."""
+    """Returns the error and the errors that it wraps, outermost first."""
     causes = [error]
     while (cause := causes[-1].__cause__) and cause not in causes:
         causes.append(cause)
@@ -45,12 +47,14 @@ def is_permanent(error: BaseException) -> bool:
         return all(map(is_permanent, group))
     if _headers_of(error).get("x-should-retry") == "true":
         return False
+
     for cause in causes_of(error):
         codes = [getattr(cause, name, None) for name in ("status_code", "code", "provider_error_code")]
         if type(cause).__name__ in _PERMANENT_CLASSES or any(code in PERMANENT_CODES for code in codes):
             return True
         if status := next((code for code in codes if isinstance(code, int) and 400 <= code < 600), None):
             return status < 500 and status not in _TEMPORARY_STATUSES
+
     # LangChain classifies the errors of providers that have no HTTP status.
     return (
         getattr(error, "is_retryable", None) is False

@@ -1,4 +1,4 @@
-"""Checks at import that a framework is a version that its module can record and count."""
+"""Checks on import that the installed version of a framework is one that its integration supports."""
 
 import importlib
 import re
@@ -11,26 +11,29 @@ from importlib import metadata
 @dataclass(frozen=True)
 class Framework:
     package: str
-    # The extra of this library that installs it.
+    # The optional dependency group of this library that installs the framework.
     extra: str
     oldest: tuple[int, int]
     oldest_python: tuple[int, int]
 
     def check(self, names: Mapping[str, str]) -> None:
-        """`names` has, for each of its modules, the private names that are used, separated by spaces.
+        """Fails unless the framework is new enough and has the private names that the integration uses.
 
-        A name may be `Class.attribute`, and `NAME=value` also demands a constant's value.
+        `names` maps each module to its names, separated by spaces. A name may have the form
+        `Class.attribute`, and `NAME=value` also requires a constant to have that value.
         """
         if sys.version_info < self.oldest_python:
             raise ImportError(
                 f"Muster needs Python {_dotted(self.oldest_python)} or newer to run {self.package}"
             )
+
         version = self._version()
         if version and tuple(map(int, re.findall(r"\d+", version)[:2])) < self.oldest:
             raise ImportError(
                 f"Muster needs {self.package} {_dotted(self.oldest)} or newer, but {version} is installed: "
                 f"run `pip install 'muster-agents[{self.extra}]'`"
             )
+
         for module, listed in names.items():
             # If the framework itself cannot be imported, its own error says why.
             importlib.import_module(module.partition(".")[0])
@@ -41,7 +44,7 @@ class Framework:
                 )
 
     def _version(self) -> str:
-        """Empty in a bundled application, which has no package metadata."""
+        """Returns the installed version, or an empty string in a bundled application, which has no metadata."""
         try:
             return metadata.version(self.package)
         except metadata.PackageNotFoundError:

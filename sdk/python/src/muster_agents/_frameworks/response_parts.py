@@ -1,4 +1,4 @@
-"""Builds the parts of a model's response, in the form that the relay writes and the protocol endpoints read."""
+"""Builds the stream parts for a model's response, in the format that the server's protocol endpoints read."""
 
 import json
 import math
@@ -9,15 +9,15 @@ from typing import Any
 from .._shared.parts import TextPart, WorkerPart
 from .._shared.values import Object
 
-# Leaves room within the server's limit for the part and the request around a value.
+# This leaves some of the server's nesting limit for the part and the request around a value.
 _LEVELS_MAX = 50
 
 CUT_ARGUMENTS = "{"
-"""For a call that was cut off before its arguments began. Empty ones would run the tool with its defaults."""
+"""The arguments for a call that was cut off before they began. Empty arguments would run the tool with defaults."""
 
 
 class Phases:
-    """Keeps the messages of one response apart if the model gives them a `phase`, such as `commentary`."""
+    """Separates the messages of one response if the model gives them a `phase`, such as `commentary`."""
 
     def __init__(self) -> None:
         self._parts: dict[Hashable, TextPart] = {}
@@ -25,7 +25,7 @@ class Phases:
     def begin(self, message: Hashable, phase: str | None) -> None:
         """`message` identifies a message within the response."""
         if phase and message not in self._parts:
-            # The provider's own ids may repeat, which would join this text to that of an earlier response.
+            # The provider's own ids may repeat, which would merge this text into that of an earlier response.
             extra = {"responses": {"phase": phase}}
             self._parts[message] = {"type": "text", "text": "", "id": uuid.uuid4().hex[:12], "extra": extra}
 
@@ -35,7 +35,9 @@ class Phases:
 
 
 def call_part(id: str, name: str, arguments: str) -> WorkerPart:
-    """Without `done`, a later call for which the provider reuses the id would be read as the rest of this one."""
+    """Builds a complete tool call. Without `done`, a later call that reuses the id would be read as its
+    continuation.
+    """
     return {"type": "tool_call", "id": id, "name": name, "arguments": arguments, "done": True}
 
 
@@ -44,15 +46,18 @@ def file_part(media_type: str, base64: str) -> WorkerPart:
 
 
 def annotation_part(annotation: Object) -> WorkerPart:
-    """Takes an annotation of the Responses API."""
+    """Wraps an annotation of OpenAI's Responses API in a part."""
     return {"type": "raw", "protocol": "responses", "event": annotation}
 
 
 def citation_part(
     url: str | None, title: str | None, file_id: str | None, span: tuple[Any, Any]
 ) -> WorkerPart:
-    """Without a URL, the source is a document. `span` has the start and end of the text that cites it, if known."""
-    start, end = span[0] or 0, span[1] or 0
+    """Builds a citation of a URL, or else of a document. `span` has the start and end of the citing text, if
+    known.
+    """
+    start = span[0] or 0
+    end = span[1] or 0
     if url:
         return annotation_part(
             {"type": "url_citation", "url": url, "title": title or "", "start_index": start, "end_index": end}
@@ -63,13 +68,15 @@ def citation_part(
 
 
 def finish_parts(reason: str | None) -> list[WorkerPart]:
-    """Tells clients that the provider has cut an answer short."""
+    """Returns a part that tells clients that the provider has truncated the answer, if it has."""
     is_short = reason in ("length", "content_filter")
     return [{"type": "raw", "protocol": "openai", "event": {"finish_reason": reason}}] if is_short else []
 
 
 def displayable(value: Any, levels: int = _LEVELS_MAX) -> Any:
-    """Replaces what a part cannot carry by text, because showing a result must not fail a tool that has run."""
+    """Replaces values that a part cannot contain with text, so that displaying a result never fails a
+    finished tool.
+    """
     if isinstance(value, dict) and levels:
         return {str(name): displayable(item, levels - 1) for name, item in value.items()}
     if isinstance(value, list | tuple) and levels:

@@ -1,7 +1,8 @@
-"""Takes a task's new steering messages for an agent's next model request.
+"""Adds steering messages, which users send while a task is running, to an agent's next model request.
 
-The messages are the output of a step. They therefore count as read exactly when that step is stored, and a replay
-gives them to the same request. The server makes a new turn of any message that no step has written.
+The messages are written as the output of a step. They therefore count as read exactly when that step is
+stored, and a replay adds them to the same request. The server starts a new turn for any message that no step
+has written.
 """
 
 from .._attempt.attempt import Attempt
@@ -19,13 +20,16 @@ async def reserve_messages(attempt: Attempt) -> list[MessagePart]:
 
 
 def joined_text(parts: list[MessagePart]) -> str:
-    """Joins messages as the server does when they become a turn. Providers refuse a blank message."""
+    """Joins messages as the server does for a new turn. Blank ones are dropped, because providers reject
+    them.
+    """
     return "\n\n".join(part["text"] for part in parts if part["text"].strip())
 
 
 async def take_steering(attempt: Attempt) -> str:
-    """The function of the steering step. Returns the text of the new messages, which is empty if there are none."""
-    # If a deploy has switched steering on, the next request may be a recorded one that no model will see again.
+    """Runs as the steering step. Returns the text of the new messages, which is empty if there are none."""
+    # If a deployment has just enabled steering, the next request may be a recorded one, which no model sees
+    # again.
     if any(scope.is_replaying for scope in attempt.scope().path):
         return ""
     parts = await reserve_messages(attempt)

@@ -1,7 +1,10 @@
-"""Puts a history in the order that the strictest providers and chat templates demand.
+"""Rearranges a conversation's history into the order that the strictest providers and chat templates require.
 
-At most one system message comes first. Then the user and the assistant alternate, beginning with the user. Before
-the assistant answers it may call tools, and each call has an id of its own and a result.
+At most one system message comes first. Then the user and the assistant alternate, beginning with the user.
+Before the assistant answers, it may call tools, and each call has a unique id and a result.
+
+A message is *suspect* if it may have made a model fail. Its files and long texts are then shortened, so that
+later turns do not fail in the same way.
 """
 
 import json
@@ -19,12 +22,12 @@ NO_MESSAGE = "[No message]"
 _NO_ANSWER = "[No answer]"
 _NO_RESULT = "[No result]"
 _SYSTEM_ROLES = ("system", "developer")
-# Anthropic's characters, and OpenAI's lengths.
+# The characters that Anthropic allows, and the lengths that OpenAI allows.
 _CALL_ID = re.compile(r"[A-Za-z0-9_-]{1,40}")
 _NAME_CHARS_MAX = 64
-# A longer text may be why its turn has failed. In characters, or for a file in bytes.
+# In a suspect message, a longer text is shortened. The limit is in characters, or in bytes for a file.
 _HARMLESS_LENGTH_MAX = 32 * 1024
-# What any of the libraries' languages takes for white space.
+# Matches any character that is not white space in Python, TypeScript or Rust.
 _VISIBLE = re.compile(r"[^\s\ufeff]")
 
 
@@ -44,24 +47,25 @@ class ToolCall:
     def arguments(self) -> Object:
         try:
             arguments = json.loads(self.part.get("arguments", ""))
-            # Python reads NaN and half a surrogate pair, which no request can carry.
+            # Python parses NaN and unpaired surrogates, which cannot be sent in a request.
             json.dumps(arguments, ensure_ascii=False, allow_nan=False).encode()
         except (ValueError, RecursionError):
-            # A turn that was stopped may end within the arguments.
+            # A turn that was stopped may end in the middle of the arguments.
             return {}
         return object_at(arguments)
 
     def end(self, result: Mapping[str, object], is_older: bool) -> None:
         error = "denied" if result.get("denied") else result.get("error")
         text = as_text(without_files(result.get("output") if error is None else error, is_older))
-        self.has_result, self.is_error = True, error is not None
-        # Anthropic refuses an error without a text.
+        self.has_result = True
+        self.is_error = error is not None
+        # Anthropic rejects an error result that has no text.
         self.result = "error" if self.is_error and _is_blank(text) else text
 
 
 @dataclass
 class Exchange:
-    """What every provider takes as one message, with the results of its tool calls."""
+    """One message in a form that every provider accepts, together with the results of its tool calls."""
 
     role: str
     paragraphs: list[str] = field(default_factory=list)
@@ -95,16 +99,20 @@ class Exchange:
 def exchanges_of(
     messages: list[Object], suits: Callable[[File], bool], is_older: bool = False
 ) -> list[Exchange]:
-    """A file that does not suit the API becomes text."""
+    """Converts messages into exchanges. A file for which `suits` returns false is replaced with text."""
     reader = _Reader(suits, is_older)
     for place, message in enumerate(messages, 1):
         reader.read(message, is_last=place == len(messages))
+
     said = [exchange for exchange in reader.exchanges if exchange.role == "user" or not exchange.is_empty]
+    if not said:
+        return []
+
     system = [exchange for exchange in said if exchange.role in _SYSTEM_ROLES]
     for later in system[1:]:
         system[0].extend(later)
     others = [exchange for exchange in said if exchange.role not in _SYSTEM_ROLES]
-    return system[:1] + _alternating(others) if said else []
+    return system[:1] + _alternating(others)
 
 
 def _alternating(exchanges: list[Exchange]) -> list[Exchange]:
@@ -120,22 +128,25 @@ def _alternating(exchanges: list[Exchange]) -> list[Exchange]:
 
 
 class _Reader:
-    """Splits messages into exchanges, and gives each result to its call."""
+    """Splits messages into exchanges, and attaches each tool result to its call."""
 
     def __init__(self, suits: Callable[[File], bool], is_older: bool) -> None:
         self.exchanges: list[Exchange] = []
         self._suits = suits
         self._is_older = is_older
-        # Whether the last exchange is of the message that is being read, and whether a text would continue it.
+        # Whether the last exchange belongs to the message being read, and whether more text continues its
+        # last paragraph.
         self._is_open = False
         self._is_in_text = False
         self._is_suspect = False
-        # By a call's id in the history: the newest exchange with such a call. Some models count anew in each reply.
+        # For each call id in the history, the newest exchange with that id. Some models reuse ids in every
+        # reply.
         self._callers: dict[str, Exchange] = {}
-        # The calls that the client was asked to run, by the ids of their questions.
+        # The ids of the tool calls that the client was asked to run, by question id.
         self._asked: dict[str, str] = {}
-        # The calls that need approval, by the ids of their questions; and the reasons for denials, by their calls.
+        # The ids of the tool calls that need approval, by question id.
         self._approvals: dict[str, str] = {}
+        # The reasons for which calls were denied, by call id.
         self._reasons: dict[str, str] = {}
         self._ids: set[str] = set()
 
@@ -149,9 +160,11 @@ class _Reader:
             self._read_tools(part)
             if role != "tool":
                 self._read_content(role, part, is_last)
+
         if role == "tool" and message["text"]:
             self._add_result("", {"output": message["text"]})
-        # A later message may still bring a result, but it replaces none.
+        # Only calls without a result stay open, because a later message may add a result but must not replace
+        # one.
         self._callers = {
             id: caller
             for id, caller in self._callers.items()
@@ -180,7 +193,7 @@ class _Reader:
         elif part["type"] == "reasoning" and role == "assistant":
             self._exchange(role).reasoning.add(part)
         elif part["type"] == "raw" and role == "user" and part["protocol"] in ("openai", "ag-ui"):
-            # These doors keep an attachment that has no URL as a raw part.
+            # These protocol endpoints store an attachment without a URL as a raw part.
             self._add_paragraph(role, "[Attachment, not shown]")
         elif part["type"] == "raw" and role == "assistant" and part["protocol"] == "openai":
             delta = object_at(part, "event", "delta")
@@ -197,10 +210,13 @@ class _Reader:
             )
         elif part["type"] == "wait" and isinstance(part.get("questions"), list):
             for question in map(object_at, part["questions"]):
-                id, call, kind = question.get("id"), question.get("call"), question.get("kind")
+                id = question.get("id")
+                call = question.get("call")
+                kind = question.get("kind")
                 is_own = kind in ("tool", "approval") and question.get("task_id") is None
                 if is_own and isinstance(id, str) and isinstance(call, str):
-                    (self._asked if kind == "tool" else self._approvals)[id] = call
+                    calls_by_question = self._asked if kind == "tool" else self._approvals
+                    calls_by_question[id] = call
         elif part["type"] == "answer" and isinstance(asked := part.get("question"), str):
             if asked in self._asked:
                 self._add_result(
@@ -214,27 +230,28 @@ class _Reader:
 
     def _begin(self, role: str) -> Exchange:
         self.exchanges.append(Exchange(role))
-        self._is_open, self._is_in_text = True, False
+        self._is_open = True
+        self._is_in_text = False
         return self.exchanges[-1]
 
     def _exchange(self, role: str) -> Exchange:
-        """The exchange for content, which providers want before the calls."""
+        """Returns the exchange to add content to. Providers require the content to come before the tool
+        calls.
+        """
         last = self._last(role)
         return last if last and not last.calls else self._begin(role)
 
     def _reply(self) -> Exchange:
-        """The exchange for a call. After a result the model has replied anew."""
+        """Returns the exchange to add a tool call to. A call that follows a result belongs to a new reply."""
         last = self._last("assistant")
         return last if last and not any(call.has_result for call in last.calls) else self._begin("assistant")
 
     def _shown(self, text: str) -> str:
-        """Of a suspect message's long text, only both ends."""
+        """Keeps only the start and the end of a long text in a suspect message."""
+        if not self._is_suspect or len(text) <= _HARMLESS_LENGTH_MAX:
+            return text
         half = _HARMLESS_LENGTH_MAX // 2
-        return (
-            f"{text[:half]} […] {text[-half:]}"
-            if self._is_suspect and len(text) > _HARMLESS_LENGTH_MAX
-            else text
-        )
+        return f"{text[:half]} […] {text[-half:]}"
 
     def _add_paragraph(self, role: str, text: str) -> None:
         self._exchange(role).paragraphs.append(self._shown(text))
@@ -245,21 +262,27 @@ class _Reader:
         if (last := self._last(role)) and last.calls and _is_blank(text):
             return
         paragraphs = self._exchange(role).paragraphs
-        paragraphs.append(self._shown(paragraphs.pop() + text if self._is_in_text else text))
+        if self._is_in_text:
+            text = paragraphs.pop() + text
+        paragraphs.append(self._shown(text))
         self._is_in_text = True
 
     def _add_call(self, part: ToolCallPart) -> None:
-        id, number = part["id"], len(self._ids)
+        id = part["id"]
+        number = len(self._ids)
         while id in self._ids or not _CALL_ID.fullmatch(id):
-            # Nine letters and digits, which is the only form that Mistral takes.
-            id, number = f"call{number:05}", number + 1
+            # The id has nine letters and digits, which is the only format that Mistral accepts.
+            id = f"call{number:05}"
+            number = number + 1
         self._ids.add(id)
-        caller = self._callers[part["id"]] = self._reply()
+        caller = self._reply()
+        self._callers[part["id"]] = caller
         caller.calls.append(ToolCall(part, id))
 
     def _add_result(self, id: str, result: Mapping[str, object]) -> None:
         if id not in self._callers:
-            # No API takes a result without a call, and as a user's message it would pass for an instruction.
+            # No API accepts a result without a call, and in a user's message it could pass for an
+            # instruction.
             self._add_call({"type": "tool_call", "id": id})
         calls = [call for call in self._callers[id].calls if call.part["id"] == id]
         own = next((call for call in calls if not call.has_result), calls[-1])

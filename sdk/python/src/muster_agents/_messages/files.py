@@ -1,4 +1,6 @@
-"""A history's files: what each one is, which APIs take it, and the text that stands for it at the others."""
+"""Identifies the files in a history, decides which model APIs accept them, and renders them as text for the
+others.
+"""
 
 import base64
 import codecs
@@ -16,7 +18,7 @@ from .._shared.media_types import UNKNOWN_TYPE as _UNKNOWN
 from .._shared.parts import FilePart
 
 _PDF = "application/pdf"
-# The formats that every provider takes. Anthropic refuses a file whose bytes are of another format than its type.
+# The formats that every provider accepts. Anthropic rejects a file whose bytes do not match its media type.
 _SIGNATURES = {
     "image/png": rb"\x89PNG",
     "image/jpeg": rb"\xff\xd8\xff",
@@ -24,14 +26,14 @@ _SIGNATURES = {
     "image/webp": rb"(?s)RIFF....WEBP",
     _PDF: rb"%PDF-",
 }
-# HEIC and AVIF, BMP, TIFF, and SVG or a web page, which people save under the names of the formats above.
+# HEIC, AVIF, BMP, TIFF, SVG and HTML, which people often save with the extension of a format above.
 _OTHER_SIGNATURE = re.compile(rb"(?s)....ftyp|BM|II\*\x00|MM\x00\*|<")
 _OTHER_IMAGE_URL = re.compile(r"[^?#]*\.(avif|bmp|heic|heif|ico|svg|tif|tiff)([?#]|\Z)")
 _CONTROL_CHARACTER = re.compile(r"[\x00-\x08\x0e-\x1a]")
 # The fields in which MCP, providers and frameworks put a file's type and its base64.
 _TYPE_FIELDS = ("media_type", "mediaType", "mime_type", "mimeType")
 _CONTENT_FIELDS = ("data", "base64", "blob")
-# A shorter string may as well be a word or an id.
+# A shorter string could just as well be a word or an id.
 _BASE64 = re.compile(r"[A-Za-z0-9+/_=\r\n-]{64,}")
 
 # Anthropic allows 5 MiB of base64.
@@ -47,28 +49,32 @@ class File:
     name: str
     # In lower case, and without parameters.
     media_type: str
-    # None if the file has its content.
+    # The file's URL, or None if the content is inline.
     link: str | None
     content: bytes = b""
     # The media types of the part and of its URL, whose parameters may name a charset.
     declared_types: str = ""
     is_in_last_message: bool = False
-    # Of a stored file whose part has its content or a signed address.
+    # The `muster:file:` reference, if this is a stored file whose part has its content or a signed URL.
     reference: str | None = None
 
     @classmethod
     def of(cls, part: FilePart, is_in_last_message: bool = False) -> "File":
-        url, name, declared = part["url"], part.get("name") or "", part["media_type"].lower()
+        url = part["url"]
+        name = part.get("name") or ""
+        declared = part["media_type"].lower()
         reference = reference_to(part["file_id"]) if isinstance(part.get("file_id"), str) else None
         if url[:5].lower() != "data:":
             is_other_image = _essence(declared) == "image/*" and _OTHER_IMAGE_URL.match(url.lower())
             media_type = _UNKNOWN if is_other_image else _essence(declared)
             return cls(name, media_type, url, is_in_last_message=is_in_last_message, reference=reference)
+
         header, _, body = url[5:].partition(",")
         header = header.lower()
         content = unquote_to_bytes(body)
         if header.endswith("base64"):
             content = _from_base64(content)
+
         is_vague = _essence(declared) == _UNKNOWN or "*" in declared
         media_type = _type_of(content, _essence(header if is_vague else declared))
         return cls(name, media_type, None, content, f"{declared};{header}", is_in_last_message, reference)
@@ -93,7 +99,9 @@ class File:
         return (self.link or "").lower().startswith(schemes)
 
     def suits_responses(self) -> bool:
-        """For OpenAI's Responses API. A provider would fetch an s3:// address with the application's rights."""
+        """For OpenAI's Responses API. Only web links qualify, since an s3:// URL would be read with the app's
+        rights.
+        """
         return (self.is_image or self.is_pdf) and (bool(self.content) or self._is_at("http://", "https://"))
 
     def suits_openai(self) -> bool:
@@ -103,7 +111,11 @@ class File:
         return self.suits_responses() and not self._is_at("http://") and not self._is_large_image()
 
     def suits_frameworks(self) -> bool:
-        """The provider is unknown. A file that only some take can thus fail its own turn, but no later one."""
+        """For frameworks, whose provider is unknown.
+
+        A file that only some providers accept is sent only in the last message, so it cannot make later turns
+        fail.
+        """
         if not self.is_in_last_message:
             return self.suits_anthropic()
         is_recording = self.media_type.startswith(("audio/", "video/"))
@@ -116,7 +128,9 @@ class File:
         return self.is_image and (len(self.content) > _IMAGE_BYTES_MAX or has_long_side)
 
     def as_text(self, bytes_max: int = sys.maxsize, *, is_older: bool = False) -> str:
-        """A text file's content, or else a note. `is_older` decodes it as older libraries did."""
+        """Returns a text file's content, or a placeholder for other files. `is_older` decodes as older
+        releases did.
+        """
         shown = self.content if self.is_in_last_message else self.content[:_EARLIER_TEXT_BYTES_MAX]
         if self.is_image or self.is_pdf or len(shown) > bytes_max:
             return self.note
@@ -137,7 +151,7 @@ class File:
 
     @property
     def _place(self) -> str:
-        """With a reference a tool can read the file."""
+        """The file's location for a placeholder. It lets the model pass the file to a tool."""
         address = self.reference or self.link
         return f" at {address}" if address and len(address) <= _URL_CHARS_MAX else ""
 
@@ -150,7 +164,7 @@ class File:
 
 
 def inline_bytes(url: str) -> bytes:
-    """The content of a `data:` URL."""
+    """Returns the content of a `data:` URL."""
     header, comma, encoded = url.partition(",")
     body = unquote_to_bytes(encoded)
     content = _from_base64(body) if header.lower().endswith("base64") else body
@@ -161,7 +175,9 @@ def inline_bytes(url: str) -> bytes:
 
 
 def without_files(output: Any, is_older: bool = False) -> Any:
-    """A tool's output with text in place of its files. A model cannot read base64, and pays for each character."""
+    """Replaces the base64 files in a tool's output with text. A model cannot read base64, but each character
+    costs.
+    """
     if isinstance(output, list):
         return [without_files(item, is_older) for item in output]
     if isinstance(output, str) and output.startswith("data:"):
@@ -169,6 +185,7 @@ def without_files(output: Any, is_older: bool = False) -> Any:
         return _encoded_as_text(encoded, media_type, is_older) or output
     if not isinstance(output, dict):
         return output
+
     declared = next((output[name] for name in _TYPE_FIELDS if isinstance(output.get(name), str)), None)
     cleaned = {name: without_files(value, is_older) for name, value in output.items()}
     for name in _CONTENT_FIELDS:
@@ -198,7 +215,9 @@ def _type_of(content: bytes, declared: str) -> str:
 
 
 def _from_base64(encoded: bytes) -> bytes:
-    """Takes line breaks, the alphabet for URLs and missing padding. Anything else that is no base64 gives nothing."""
+    """Decodes base64, allowing line breaks, the URL-safe alphabet and missing padding. Invalid input gives no
+    bytes.
+    """
     digits = encoded.translate(bytes.maketrans(b"-_", b"+/"), b"\t\n\r =")
     try:
         return base64.b64decode(digits + b"=" * (-len(digits) % 4), validate=True)

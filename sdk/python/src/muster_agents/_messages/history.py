@@ -15,20 +15,24 @@ from .reasoning import is_reasoning, object_at, openai_signature, provider_optio
 class History(list[Object]):
     """The messages of a conversation, oldest first. Each message has the form `{role, text, parts}`."""
 
-    # A replay recognises steps and calls by their arguments. So a task that an older library began keeps getting that
-    # library's message lists, which decode fewer charsets and lack the reasons for denials and the AI SDK's file names.
+    # A replay recognises steps and calls by their arguments, so a task that an older release began must keep
+    # getting that release's message lists. Those decode fewer charsets, and lack denial reasons and the AI
+    # SDK's file names.
     _has_older_lists = False
 
     @classmethod
     def of(cls, turns: list[Turn] | list[Object], has_older_lists: bool = False) -> "History":
         """:meta private:"""
-        history, turns = cls(), cast(list[Turn], turns)
+        history = cls()
+        turns = cast(list[Turn], turns)
         if has_older_lists:
             history._has_older_lists = True
+
         for turn, is_suspect in zip(turns, _are_suspect(turns), strict=True):
             mark = {"suspect": True} if is_suspect else {}
             messages = [(message["role"], _parts_in_context(message)) for message in turn["context"] or []]
-            # If a request to the OpenAI door ends with no user's message, the turn's message repeats the context's end.
+            # If a request to the OpenAI endpoint does not end with a user message, the turn's message only
+            # repeats the end of the context.
             if not (messages and object_at(turn, "message", "extra", "openai").get("in_context") is True):
                 messages.append(("user", object_at(turn, "message").get("parts", [])))
             for role, parts in [*messages, ("assistant", turn["parts"])]:
@@ -49,9 +53,13 @@ class History(list[Object]):
 
         `anthropic()` omits system messages, because Anthropic does not accept the `system` role in `messages`.
         """
-        exchanges = [it for it in self.exchanges(File.suits_anthropic) if it.role in ("user", "assistant")]
+        exchanges = [
+            exchange
+            for exchange in self.exchanges(File.suits_anthropic)
+            if exchange.role in ("user", "assistant")
+        ]
         if exchanges and exchanges[-1].role == "assistant" and not exchanges[-1].calls:
-            # The model would continue this text, and the API refuses white space at its end.
+            # The model would continue this text, and the API rejects white space at its end.
             exchanges[-1].trim_end()
         return [message for exchange in exchanges for message in _anthropic(exchange)]
 
@@ -74,8 +82,12 @@ def without_message(turn: Turn) -> Turn:
 
 
 def _are_suspect(turns: list[Turn]) -> list[bool]:
-    """Which turns may have what a model refuses: each failed one, and those before it back to a completed one."""
-    marks, has_failed = [], False
+    """Marks the turns that may contain something that a model rejects.
+
+    These are each failed turn and the turns before it, back to the last completed one.
+    """
+    marks = []
+    has_failed = False
     for turn in reversed(turns):
         if turn.get("status") in ("failed", "completed"):
             has_failed = turn["status"] == "failed"
@@ -84,7 +96,9 @@ def _are_suspect(turns: list[Turn]) -> list[bool]:
 
 
 def _parts_in_context(message: Message) -> list[Part]:
-    """The OpenAI door keeps reasoning beside a message's parts. Here it becomes a part, as in a relayed answer."""
+    """Returns a context message's parts. The OpenAI endpoint stores reasoning separately, so it is added as a
+    part.
+    """
     parts = message["parts"]
     delta = object_at(message, "extra", "openai")
     if message["role"] == "assistant" and is_reasoning(delta):
@@ -155,6 +169,7 @@ def _ai_sdk(exchange: Exchange, with_names: bool) -> Iterator[Object]:
         if options := provider_options(call.part):
             blocks[-1]["providerOptions"] = options
         results.append({"type": "tool-result", **names, "output": output})
+
     message = _message(exchange, exchange.reasoning.parts, blocks)
     yield {**message, "role": "system"} if exchange.role == "developer" else message
     if results:

@@ -1,4 +1,4 @@
-"""The signed reasoning of one reply. Providers check it, so it goes back as it came."""
+"""Collects the reasoning of one model reply. Providers sign and verify it, so it must be sent back unchanged."""
 
 from dataclasses import dataclass, field
 from typing import Any
@@ -7,7 +7,7 @@ from .._shared.class_paths import pin_class_paths
 from .._shared.parts import Part, ReasoningPart, ToolCallPart
 from .._shared.values import Object
 
-# Where servers of OpenAI's protocol put reasoning: as text, and as lists of signed blocks.
+# The fields in which OpenAI-compatible servers put reasoning, either as text or as lists of signed blocks.
 _TEXT_FIELDS = ("reasoning", "reasoning_content")
 _BLOCK_FIELDS = ("reasoning_details", "thinking_blocks")
 _CALL_FIELDS = ("extra_content", "provider_specific_fields")
@@ -15,9 +15,9 @@ _CALL_FIELDS = ("extra_content", "provider_specific_fields")
 
 @dataclass
 class Reasoning:
-    # In the AI SDK's form.
+    # The reasoning parts, in the AI SDK's format.
     parts: list[Object] = field(default_factory=list)
-    # Pieces of a message in OpenAI's form.
+    # The streamed fragments of a message, in OpenAI's format.
     deltas: list[Object] = field(default_factory=list)
 
     def add(self, part: ReasoningPart) -> None:
@@ -28,10 +28,16 @@ class Reasoning:
             self.deltas.append({name: text})
 
     def openai(self, has_calls: bool) -> Object:
-        """Some models need unsigned reasoning back beside their calls, and others refuse it elsewhere."""
+        """Returns the message fields for OpenAI's format.
+
+        Some models need unsigned reasoning back next to their tool calls, and others reject it anywhere else.
+        """
         fields: Object = {name: self._blocks(name) for name in _BLOCK_FIELDS}
-        for name in _TEXT_FIELDS if has_calls else ():
-            fields[name] = "".join(delta[name] for delta in self.deltas if isinstance(delta.get(name), str))
+        if has_calls:
+            for name in _TEXT_FIELDS:
+                fields[name] = "".join(
+                    delta[name] for delta in self.deltas if isinstance(delta.get(name), str)
+                )
         return {name: value for name, value in fields.items() if value}
 
     def anthropic(self) -> list[Object]:
@@ -47,20 +53,26 @@ class Reasoning:
         return blocks + self._blocks("thinking_blocks")
 
     def _blocks(self, name: str) -> list[Object]:
-        """Joins the pieces in which a stream has sent each block. The signature comes with the last."""
+        """Merges the fragments in which each block was streamed. The signature arrives with the last
+        fragment.
+        """
         blocks: list[Object] = []
         text = "thinking" if name == "thinking_blocks" else "text"
-        lists = (delta[name] for delta in self.deltas if isinstance(delta.get(name), list))
-        for piece in (piece for pieces in lists for piece in pieces if isinstance(piece, dict)):
+        fragments: list[Object] = []
+        for delta in self.deltas:
+            if isinstance(delta.get(name), list):
+                fragments += [piece for piece in delta[name] if isinstance(piece, dict)]
+
+        for piece in fragments:
             last = blocks[-1] if blocks else {}
             is_same = all(last.get(key) == piece.get(key) for key in ("type", "index"))
             if is_same and _string(last, text) and not _string(last, "signature"):
-                # Some servers repeat the whole text beside its signature.
+                # Some servers repeat the whole text together with its signature.
                 is_repeat = _string(piece, "signature") and piece.get(text) == last[text]
                 blocks[-1] = {**last, **piece, text: last[text] + ("" if is_repeat else _string(piece, text))}
             else:
                 blocks.append(piece)
-        # A stop may have come before the signature.
+        # A thinking block has no signature if the turn was stopped before the signature arrived.
         return [block for block in blocks if block.get("type") != "thinking" or _string(block, "signature")]
 
 
@@ -69,9 +81,9 @@ def is_reasoning(delta: Object) -> bool:
 
 
 def provider_options(part: Part) -> Object:
-    """What providers have attached to a part, by provider.
+    """Returns the metadata that providers have attached to a part, by provider.
 
-    An `itemId` is left out: OpenAI refuses one without the items that stood around it.
+    An `itemId` is omitted, because OpenAI rejects it without the items that originally surrounded it.
     """
     given = {"anthropic": object_at(part, "extra", "anthropic")}
     given.update(object_at(part, "extra", "ai-sdk", "providerMetadata"))
@@ -87,7 +99,7 @@ def openai_signature(call: ToolCallPart) -> Object:
 
 
 def object_at(value: Any, *path: str) -> Object:
-    """Empty if there is no object, since `extra` and `event` may hold any JSON."""
+    """Returns the JSON object at a path, or an empty dict, because `extra` and `event` may contain any JSON."""
     for name in path:
         value = value.get(name) if isinstance(value, dict) else None
     return value if isinstance(value, dict) else {}

@@ -1,4 +1,4 @@
-"""Reads what a step's function declares about its result."""
+"""Reads the return annotation of a step's function, which determines how the result is stored and restored."""
 
 import dataclasses
 import functools
@@ -15,26 +15,32 @@ from .._shared.errors import Fatal
 
 
 def declared_by(step: str, function: Callable[..., Any]) -> Declared:
-    """Raises if the function's result could not be kept, so that it does not run in vain."""
+    """Returns the declared result type. Fails if that type cannot be stored, so the step does not run for
+    nothing.
+    """
     while isinstance(function, functools.partial):
         function = function.func
     classes = {cls.__name__: cls for cls in _enclosed_classes(function)}
     annotation = function if isinstance(function, type) else _return_type(function, classes)
     if annotation is Any and not classes:
         return UNDECLARED
+
     # A decorator may change the result, although it copies the annotation.
     if not hasattr(function, "__wrapped__") and (refused := _refused_class(annotation)):
         raise Fatal(
             f"step {step!r} is declared to return a {refused.__name__}, which cannot be serialized: "
             "return plain data instead"
         )
+
     for named in (annotation, *classes.values()):
         _collect(named, classes)
     return Declared(annotation is not Any, classes)
 
 
 def _enclosed_classes(function: object) -> Iterator[type]:
-    """A class that is defined inside the handler is in no module."""
+    """Yields the classes in a function's closure. A class defined inside the handler cannot be found in a
+    module.
+    """
     for cell in getattr(function, "__closure__", None) or ():
         with suppress(ValueError):
             if isinstance(cell.cell_contents, type):
@@ -42,7 +48,7 @@ def _enclosed_classes(function: object) -> Iterator[type]:
 
 
 def _return_type(function: object, classes: dict[str, type]) -> Any:
-    """Any if there is none, or if it names what is imported only for a type checker."""
+    """Returns the annotation, or Any if it is missing or uses a name that is only imported for type checking."""
     with suppress(Exception):
         annotation = getattr(function, "__annotations__", {}).get("return", Any)
         if not isinstance(annotation, str):
@@ -54,7 +60,9 @@ def _return_type(function: object, classes: dict[str, type]) -> Any:
 
 
 def _refused_class(annotation: Any) -> type | None:
-    origin, arguments = typing.get_origin(annotation), typing.get_args(annotation)
+    """Returns a class in the annotation that makes every such result impossible to store, or None."""
+    origin = typing.get_origin(annotation)
+    arguments = typing.get_args(annotation)
     if origin in (typing.Union, types.UnionType):
         refused = [_refused_class(member) for member in arguments if member is not type(None)]
         return refused[0] if all(refused) else None
@@ -68,7 +76,8 @@ def _refused_class(annotation: Any) -> type | None:
 
 def _collect(annotation: Any, classes: dict[str, type]) -> None:
     """Adds the classes that an annotation names, and those of their fields."""
-    pending, seen = [annotation], set()
+    pending = [annotation]
+    seen = set()
     for named in pending:
         pending += [*typing.get_args(named), *filter(None, [typing.get_origin(named)])]
         if isinstance(named, type) and not typing.get_origin(named) and named not in seen:

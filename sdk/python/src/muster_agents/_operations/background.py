@@ -1,4 +1,6 @@
-"""The steps with which a handler leaves work for later: children that it does not await, instructions and schedules."""
+"""The operations that leave work for later: starting a child without awaiting it, posting a turn, and
+schedules.
+"""
 
 import dataclasses
 import functools
@@ -36,7 +38,8 @@ async def run_once(
     variant: str | None = None,
     is_effect: bool = False,
 ) -> Any:
-    # A graph's node can have no steps, but a finished one never runs again.
+    """Runs one of the library's own requests as a step, so that a replay does not repeat it."""
+    # A LangGraph node cannot contain steps. It does not need them, because a finished node never runs again.
     if node_output.get():
         attempt.raise_if_ended()
         return await work()
@@ -47,7 +50,9 @@ async def run_once(
 
 
 async def request_key(attempt: Attempt, *arguments: Any) -> str:
-    """All calls in a graph's node have one idempotency key, so their arguments tell them apart."""
+    """Returns an idempotency key. All calls in a LangGraph node share one key, so their arguments are added
+    to it.
+    """
     key = await idempotency_key(attempt)
     return digest([key, arguments]) if node_output.get() else key
 
@@ -61,7 +66,7 @@ def _schedule_path(attempt: Attempt, name: str) -> str:
 
 
 def _lacks_conversation(error: MusterError) -> bool:
-    """Whether Muster has refused a request because its task is in no conversation, which no further try can change."""
+    """Returns whether the request failed because the task has no conversation, which a retry cannot change."""
     return error.code == "invalid_payload" and error.details.get("field") == "conversation"
 
 
@@ -111,7 +116,7 @@ async def post(
                 raise Fatal(
                     "this task is not part of a conversation: pass `conversation` to specify where to post"
                 ) from error
-            # An attempt that was lost before its record has posted this, in other words.
+            # A mismatch means that a crashed attempt already posted this instruction, with different content.
             if error.code != "idempotency_mismatch" or options.get("key"):
                 raise
 
@@ -157,7 +162,7 @@ async def schedule(
 
 async def schedules(attempt: Attempt) -> list[Object]:
     read = functools.partial(rest_schedules.list_schedules, attempt.api, f"{_task_path(attempt)}/schedules")
-    # With an id, parallel lists are only numbered.
+    # The id makes a replay match parallel calls by position, since they have no arguments to compare.
     return list(await run_once(attempt, Step("list schedules", id="schedules"), read))
 
 

@@ -1,4 +1,6 @@
-"""Runs children: one with `call`, or one for each of many inputs with `map`."""
+"""Implements `task.call`, which runs one child task, and `task.map`, which runs one child for each of many
+inputs.
+"""
 
 import functools
 from collections import defaultdict, deque
@@ -27,9 +29,10 @@ from .._typed.task_type import Input, Output, TaskType, Typed, decode_output, en
 from .relay import Relay
 from .rivals import order_outcome
 
-# A pull ends with the result that passes this size, so that its commit fits a request.
+# A batch of `map` results ends with the result that exceeds this size, so that its commit fits into one
+# request.
 _PULL_BYTES = 128 * 1024
-# About the size of a record without its result.
+# The approximate size of a record without its result.
 _RECORD_BYTES = 600
 
 
@@ -54,7 +57,9 @@ def _task_part(child: Child) -> Part:
 
 
 def _is_over(record: Record) -> bool:
-    """A child's failure is final even if it has ended a try, since the next try would find the same child."""
+    """Returns whether the child has ended. A failure is final too, because another try would find the same
+    child.
+    """
     return record.get("status") in ("completed", "caught", "failed")
 
 
@@ -67,7 +72,9 @@ def _check_input(record: Record, asked: str, name: object) -> None:
 
 
 def _check_child(child: Child, task: TaskRequest) -> None:
-    """A lost attempt may have created a child under this key for a call that began in another order."""
+    """Fails if a crashed attempt created this child for another call, because the calls began in a different
+    order.
+    """
     has_capability = (
         child["capability"].strip().lower() == task.get("capability", child["capability"]).strip().lower()
     )
@@ -85,13 +92,16 @@ def _warn_once(message: str) -> None:
 
 
 def warn_of_own_key(options: Mapping[str, Any]) -> None:
-    """A replay finds a child by the key that the library generates, which therefore replaces the caller's key."""
+    """Warns that the `key` option is ignored. A replay finds a child by a key that the library generates."""
     if options.get("key") is not None:
         _warn_once("The `key` option has no effect on a child task, so it does not prevent duplicates.")
 
 
 def _request_of(task: TaskRequest, key: str, record: Record) -> ChildRequest:
-    """The key makes a lost answer harmless. A call that was withdrawn needs another."""
+    """Builds the request for a child, with an idempotency key that makes the request safe to repeat.
+
+    A call that was withdrawn needs a new key, because it must create a new child.
+    """
     suffix = f"-{record['tries']}" if record.get("status") == "withdrawn" else ""
     continues = record.get("status") == "pending" or (suffix and record.get("attempt"))
     number = record["number"] if continues else None
@@ -99,6 +109,7 @@ def _request_of(task: TaskRequest, key: str, record: Record) -> ChildRequest:
 
 
 async def _end_of(attempt: Attempt, child: Child, text: str | None = None) -> RecordChanges:
+    """Returns the record fields for a child that has ended, and fetches its output if the event omitted it."""
     if child["status"] != "completed":
         return {"status": "caught", "error": child["error"]}
     if child.get("output_omitted"):
@@ -131,7 +142,7 @@ async def _run(attempt: Attempt, scope: Scope, task: TaskRequest, record: Record
     if record.get("status") == "waiting":
         id = record["child"]
         if streams:
-            # The relayed parts in the record's output refer to this one.
+            # The relayed parts in the record's output refer to this `task` part.
             view = await attempt.api.request("GET", path_of("tasks", id))
             scope.final.append(_task_part(view | {"status": "pending"}))
     else:
@@ -140,12 +151,15 @@ async def _run(attempt: Attempt, scope: Scope, task: TaskRequest, record: Record
             _check_child(child, task)
         id = child["id"]
         await attempt.begin(scope, {"child": id}, _task_part(child))
-    # A call from a checkpoint has no digest, and no claim brings its child's end. With a text it has its order already.
+
+    # A call that was converted from a checkpoint has no digest, and no claim includes its child's outcome, so
+    # the child is fetched. If the record has a text, the call already has its end order.
     text = state_of(record).get("text")
     if record.get("status") == "waiting" and "digest" not in record:
         child = await attempt.api.request("GET", path_of("tasks", id))
         if has_ended(child):
             outcomes.child_ended(child)
+
     outcomes.listen(f"child:{id}", lambda: attempt.wake(scope))
     attempt.children.watch()
     if streams:
@@ -156,6 +170,7 @@ async def _run(attempt: Attempt, scope: Scope, task: TaskRequest, record: Record
         await attempt.wait(scope, Wait(children=[id]), lambda: outcomes.child(id))
         await order_outcome(attempt, scope, outcomes.time_of(f"child:{id}"))
         end = await _end_of(attempt, outcomes.child(id), text)
+
     if text is None:
         await attempt.finish(scope, end, _task_part(outcomes.child(id)))
     else:
@@ -174,10 +189,12 @@ async def call(
     task_type = callee.task_type
     input = _form_of(task_type, given)
     identity = identity_of(input, options.get("files"))
-    name, asked = id or f"{callee.key}:{digest(identity)}", digest([callee.key, identity])
+    name = id or f"{callee.key}:{digest(identity)}"
+    asked = digest([callee.key, identity])
     operation = Operation(
         f"call:{name}", "call", str(id or callee.name), asked, variant=None if id else callee.variant
     )
+
     async with attempt.operation(operation) as (scope, earlier):
         _check_input(earlier, asked, name)
         if _is_over(earlier):
@@ -185,6 +202,7 @@ async def call(
         else:
             task = task_request(callee.name, input, callee.options, is_typed=bool(task_type))
             await _run(attempt, scope, task, earlier, bool(options.get("stream")) and not attempt.is_check)
+
         record = attempt.replay.records.get(scope.key)
         if record["status"] != "completed":
             error = ChildFailed.of(record.get("error"))
@@ -195,10 +213,11 @@ async def call(
 
 
 class _Mapping:
-    """The children of one `map`.
+    """Runs the children of one `task.map`.
 
-    It commits only while the handler waits for its next results, in an operation called a *pull*. So the handler may
-    write and run other operations between two results.
+    Each time the handler waits for more results, the map runs an operation called a *pull*, which returns a
+    batch of results. The map commits only during a pull, so the handler may write output and run other
+    operations between two results.
     """
 
     def __init__(
@@ -213,24 +232,30 @@ class _Mapping:
     ) -> None:
         self.is_closed = False
         self._attempt = attempt
-        self._inputs, self._limit, self._task_of = inputs, limit, task_of
+        self._inputs = inputs
+        self._limit = limit
+        self._task_of = task_of
         self._label = id or callee.name
-        # The key of a map to an agent's id lacks the capability and the agreement, so its records have them.
+        # If the target is an agent id, the map's key omits the capability and the agreement, so the records
+        # store a hash of them.
         self._state: RecordState = {"variant": callee.variant} if callee.variant and not id else {}
         self._parent = attempt.scope()
         self._digests = [digest([callee.key, identity_of(input, files)]) for input in inputs]
-        self._key = attempt.replay.next_key(
-            self._parent, f"map:{id or f'{callee.key}:{digest(self._digests)}'}"
-        )
-        # The inputs that have no child yet, and those of the open children by their ids.
+        name = id or f"{callee.key}:{digest(self._digests)}"
+        self._key = attempt.replay.next_key(self._parent, f"map:{name}")
+
+        # The indexes of the inputs that have no child yet.
         self._unbegun: deque[int] = deque()
+        # The input index of each open child, by the child's id.
         self._open: dict[str, int] = {}
         self._unended = 0
-        # By the pull that has yielded them in an earlier attempt.
+        # The indexes of the results that an earlier attempt yielded, by the number of the pull that returned
+        # them.
         self._recorded: defaultdict[int, list[int]] = defaultdict(list)
         self._created: list[tuple[int, Child | Exception]] = []
         self._ended: deque[str] = deque()
         self._pulling: Scope | None = None
+
         for index in range(len(inputs)):
             self._restore(index)
         self._last_recorded_pull = max(self._recorded, default=0)
@@ -239,11 +264,13 @@ class _Mapping:
         return self._attempt.replay.records.get(self._key_of(index))
 
     async def pull(self, number: int) -> list[int]:
-        """The places of the inputs whose children have ended next."""
+        """Returns the input indexes of the next batch of children that have ended."""
         self._attempt.raise_if_ended(self._parent)
         operation = Operation(f"{self._key[len(self._parent.key) + 1 :]}/pull")
         async with self._attempt.operation(operation, self._parent) as (scope, _):
-            return await (self._replay if number <= self._last_recorded_pull else self._run)(scope, number)
+            if number <= self._last_recorded_pull:
+                return await self._replay(scope, number)
+            return await self._run(scope, number)
 
     def _key_of(self, index: int) -> str:
         return f"{self._key}/call:{index}#1"
@@ -258,6 +285,7 @@ class _Mapping:
             )
             self._attempt.fail_with(error)
             raise error
+
         if _is_over(record):
             self._recorded[state_of(record).get("pull", 0)].append(index)
         elif record.get("status") == "waiting":
@@ -287,9 +315,11 @@ class _Mapping:
         indexes = sorted(self._recorded[number], key=lambda index: self.record(index).get("order", 0))
         records = [self.record(index) for index in indexes]
         unwritten = [record for record in records if "marks" not in record]
+
         self._attempt.replay.set_order(scope, records[-1].get("order") if records else None)
         if scope.contender and records:
             scope.contender.restore(records[-1])
+
         scope.final = [part for record in records if "marks" in record for part in record.get("output", [])]
         scope.held = [part for record in unwritten for part in record.get("output", [])]
         if unwritten:
@@ -320,7 +350,8 @@ class _Mapping:
 
     async def _commit_created(self, scope: Scope) -> None:
         replay = self._attempt.replay
-        created, self._created = self._created, []
+        created = self._created
+        self._created = []
 
         def write(index: int, child: Child) -> str:
             own: RecordChanges = {
@@ -340,9 +371,11 @@ class _Mapping:
             return replay.put(self._parent, self._key_of(index), own | begun)["key"]
 
         if children := [(index, child) for index, child in created if isinstance(child, dict)]:
-            for index, child in children if self._state else ():
-                _check_child(child, self._task_of(self._inputs[index]))
+            if self._state:
+                for index, child in children:
+                    _check_child(child, self._task_of(self._inputs[index]))
             await self._attempt.commit(scope, lambda: [write(*pair) for pair in children])
+
         for _, refusal in created:
             if isinstance(refusal, Exception):
                 raise refusal
@@ -360,12 +393,15 @@ class _Mapping:
         size = 0
         if scope.contender:
             await self._order_first_end(scope)
-        # In a race, another branch may come between any two children.
+
+        # In a race, a batch has only one result, because another branch may have to continue between two
+        # results.
         while self._ended and size < _PULL_BYTES and not (scope.contender and ends):
             child = self._attempt.outcomes.child(self._ended.popleft())
             end = await _end_of(self._attempt, child)
             ends.append((self._open.pop(child["id"]), _task_part(child), end))
             size += _RECORD_BYTES + len(encode(end))
+
         self._unended -= len(ends)
         self._create_more()
 
@@ -401,14 +437,19 @@ async def map_calls(
 ) -> AsyncGenerator[MapResult, None]:
     if not isinstance(limit, int) or limit < 1:
         raise Fatal("the `limit` of task.map() must be an integer that is 1 or more")
+
     inputs = list(given)
     warn_of_own_key(options)
     callee = callee_of(target, options)
     task_type = callee.task_type
-    task_of = functools.partial(task_request, callee.name, given=callee.options, is_typed=bool(task_type))
+    task_of = functools.partial(
+        task_request, callee.name, given=callee.options, is_typed=bool(task_type)
+    )
     forms = [_form_of(task_type, input) for input in inputs]
     mapping = _Mapping(attempt, callee, forms, limit, id, task_of, options.get("files"))
-    pull, left = 0, len(inputs)
+
+    pull = 0
+    left = len(inputs)
     try:
         while left:
             pull += 1

@@ -1,7 +1,7 @@
-"""Pays the worker out of its task's `up_to`.
+"""Implements `task.charge`, which pays the worker up to the limit (`up_to`) that the task's client has set.
 
-A charge is a step whose finished record travels in one frame with the task's new total. The server stores both or
-neither, so a replay that finds the record knows that the charge was paid.
+A charge is a step whose finished record is sent in the same request as the task's new total. The server
+stores both or neither, so a replay that finds the record knows that the charge was paid.
 """
 
 from .._attempt.attempt import Attempt
@@ -16,7 +16,11 @@ from .steps import Step, StepRun
 
 
 class _Charge(StepRun):
-    """Nothing suspends between `_check` and the frame, so parallel charges cannot pass `up_to` together."""
+    """The step of one charge.
+
+    Nothing suspends between `_check` and queueing the new total, so parallel charges cannot exceed `up_to`
+    together.
+    """
 
     def __init__(self, attempt: Attempt, micros: int) -> None:
         super().__init__(attempt, Step(f"charge {format_amount(micros)}"), self._check, UNDECLARED)
@@ -43,6 +47,7 @@ class _Charge(StepRun):
 async def charge(attempt: Attempt, amount: Amount) -> None:
     micros = micros_of(amount, "a charge")
     run = _Charge(attempt, micros)
-    # The key leaves the amount out, or a replay that computes another one would pay again.
+    # The record key omits the amount. Otherwise, a replay that computes a different amount would charge
+    # again.
     with refusals_as_fatal(), exempt_from_budget():
         await run.run(Operation("charge", "step", run.step.name, str(micros), "step", is_effect=True))

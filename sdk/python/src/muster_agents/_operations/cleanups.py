@@ -1,4 +1,4 @@
-"""Defers tasks that the server submits when this task ends, and withdraws them."""
+"""Implements `task.defer`, which registers a cleanup task that the server submits when this task ends."""
 
 from dataclasses import dataclass
 from typing import Any, Literal, get_args
@@ -75,11 +75,13 @@ def outcome_of(attempt: Attempt) -> TaskOutcome | None:
 async def defer(attempt: Attempt, target: "str | Typed", given: Any, when: CleanupCondition) -> Cleanup:
     if when not in get_args(CleanupCondition):
         raise Fatal(f'`when` must be "always" or "unsuccessful", not {when!r}')
+
     capability, task_type = resolve(target)
     form = encode_input(task_type, given) if task_type else checked_json("a cleanup's input", given)
     form = checked_depth("a cleanup's input", form)
     input = task_request(capability, form, {}, is_typed=bool(task_type)).get("input")
-    # The key covers the input, so a step that creates a second resource in its next try defers a second cleanup.
+    # The record key includes the input, so a step that creates a second resource in its next try also
+    # registers a second cleanup.
     step = Step(f"defer {capability}", id=digest([input, when]))
     id = await _request(attempt, step, "cleanups", {"capability": capability, "input": input, "when": when})
     _warn_if_withdrawn(attempt, capability, id)
@@ -87,7 +89,10 @@ async def defer(attempt: Attempt, target: "str | Typed", given: Any, when: Clean
 
 
 def _warn_if_withdrawn(attempt: Attempt, capability: str, id: str) -> None:
-    """A repeated step may have acquired its resource again. Deferring again could run a withdrawn compensation."""
+    """Warns if a repeated step defers a cleanup that it has withdrawn before.
+
+    The step may have acquired its resource again, but restoring the cleanup could run one that must not run.
+    """
     scope = attempt.scope()
     if scope.parent and attempt.replay.records.with_stem(f"{scope.key}/step:withdraw {capability}@{id}"):
         message = (

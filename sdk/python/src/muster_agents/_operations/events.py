@@ -1,4 +1,4 @@
-"""Waits for events from outside, and gets the callback URLs at which other services send them."""
+"""Implements `task.receive`, which waits for an external event, and `task.url`, which creates a callback URL."""
 
 import asyncio
 import base64
@@ -51,13 +51,16 @@ class Event:
 
 @dataclass(frozen=True)
 class EventWithQuery(Event):
-    """Only this class has `query` as a field, so other events keep their released hash and stored form."""
+    """An event with a query string. `query` is not a field of `Event`, whose hash and stored format are
+    released.
+    """
 
     query: str = ""
 
 
 def _body_of(*sources: str | bytes) -> Any:
-    # In bytes, `json` also recognises UTF-16 and UTF-32 that nothing declares.
+    # The raw bytes are a fallback, because `json` detects UTF-16 and UTF-32 in bytes even if no header
+    # declares them.
     for source in sources:
         with suppress(ValueError, RecursionError):
             return json.loads(source)
@@ -65,19 +68,25 @@ def _body_of(*sources: str | bytes) -> Any:
 
 
 def _event_of(stored: TaskEvent, is_older: bool) -> Event:
-    """The event of an older library's record keeps that library's form, because it may be in a recorded digest."""
+    """Builds an `Event`. A record from an older release keeps that release's format, which a digest may cover."""
     raw = stored["text"].encode() if "text" in stored else base64.b64decode(stored["base64"])
     headers = dict(stored.get("headers", {}))
     if is_older:
         return Event(stored["name"], _body_of(raw), raw, headers)
-    fields = (stored["name"], _body_of(decode_text(raw, headers.get("content-type", "")), raw), raw, headers)
-    return EventWithQuery(*fields, stored["query"]) if "query" in stored else Event(*fields)
+
+    body = _body_of(decode_text(raw, headers.get("content-type", "")), raw)
+    if "query" in stored:
+        return EventWithQuery(stored["name"], body, raw, headers, stored["query"])
+    return Event(stored["name"], body, raw, headers)
 
 
 async def receive(attempt: Attempt, name: str, timeout: Duration | None, default: Any) -> Any:
-    """`default` is `...` if there is none."""
+    """Waits for an event. `default` is `...` if the caller passed none."""
     checked_str("an event's name", name)
-    inboxes, own, began = attempt.inboxes, None, time.monotonic()
+    inboxes = attempt.inboxes
+    own = None
+    began = time.monotonic()
+
     try:
         async with attempt.operation(Operation(f"event:{name}", "event", name)) as (own, record):
             if not is_finished(record):
@@ -87,24 +96,26 @@ async def receive(attempt: Attempt, name: str, timeout: Duration | None, default
                     record = await _run(attempt, own, record, timeout, has_default=default is not ...)
                 except asyncio.CancelledError as cancellation:
                     attempt.raise_if_ended(own)
-                    # If the cancellation ends the try, the next try waits anew.
+                    # If the cancellation ends the try, the next try starts a new wait.
                     attempt.replay.failures.add(own, cancellation)
                     raise
             elif "event" in record:
                 inboxes.held[own] = record["result"]
             elif record["status"] == "caught":
-                attempt.replay.note_failure(own, error := _timed_out(name))
+                error = _timed_out(name)
+                attempt.replay.note_failure(own, error)
                 raise error
         inboxes.held.pop(own, None)
     except asyncio.CancelledError:
         if own and not attempt.has_ended and not own.is_aborted:
-            # Without this record a replay would take a later event, and go another way.
+            # Without this record, a replay would consume a later event and take a different path.
             state: RecordState = {"cancelled_after": time.monotonic() - began}
             attempt.replay.record(own, {"status": "withdrawn", "event": None, "state": state})
         raise
     finally:
         if own and not attempt.has_ended:
             attempt.wake(*inboxes.withdraw(own, attempt.replay.records))
+
     if "event" in record:
         return _event_of(record["result"], record["key"] in attempt.replay.records.older_keys)
     return None if default is ... else default
@@ -118,12 +129,14 @@ def _timed_out(name: str) -> TimedOut:
 async def _run(
     attempt: Attempt, scope: Scope, record: Record, timeout: Duration | None, has_default: bool
 ) -> Record:
-    name, replay = scope.operation.label, attempt.replay
+    name = scope.operation.label
+    replay = attempt.replay
     inbox = attempt.inboxes.by_name[name]
     if is_resumed := record.get("status") == "waiting":
         until = state_of(record).get("until")
     else:
         until = None if timeout is None else timer_start(attempt, scope) + milliseconds(timeout)
+
     inbox.receivers.append(scope)
     if until is not None:
         inbox.timeouts[scope] = until
@@ -133,12 +146,14 @@ async def _run(
         if timeout is not None:
             await make_time(attempt, milliseconds(timeout))
         await attempt.begin(scope, {"state": {} if until is None else {"until": until}})
+
     await _await_event(attempt, scope, inbox, until)
     if event := _timely_event(inbox, scope):
         await order_outcome(attempt, scope, ms_of(event["at"]), event["number"])
     else:
         await order_timer(attempt, scope, until or 0)
-    # Another operation may have left the line or given an event back meanwhile.
+
+    # In the meantime, another operation may have left the queue or put an event back.
     event = _timely_event(inbox, scope)
     inbox.leave(scope)
     if event:
@@ -148,10 +163,11 @@ async def _run(
     elif has_default:
         await attempt.finish(scope, {"status": "completed"})
     else:
-        # Another try would only wait as long again.
+        # The timeout is not retried, because another try would only wait just as long again.
         error = _timed_out(name)
         replay.note_failure(scope, error, {"error": describe(error), "state": {"exhausted": True}})
-        # Stored before the handler acts on it, or a replay could get the event instead.
+        # The timeout is stored before the handler acts on it. Otherwise, a replay could receive the event
+        # instead.
         await attempt.save(scope)
         raise error
     return replay.records.get(scope.key)
@@ -163,8 +179,9 @@ def _timely_event(inbox: Inbox, scope: Scope) -> TaskEvent | None:
 
 
 async def _await_event(attempt: Attempt, scope: Scope, inbox: Inbox, until: int | None) -> None:
-    """Returns once the server has an event for the operation, timely or not, or its time is over."""
-    now, has_rung = attempt.replay.now, asyncio.Event()
+    """Waits until there is an event for the operation, even a late one, or until its timeout ends."""
+    now = attempt.replay.now
+    has_rung = asyncio.Event()
 
     def ring() -> None:
         has_rung.set()
@@ -178,7 +195,7 @@ async def _await_event(attempt: Attempt, scope: Scope, inbox: Inbox, until: int 
     try:
         while True:
             if is_last_look := is_over():
-                # An event that was stored in time wins, even if its announcement is still on its way.
+                # An event that was stored in time wins, even if its notification has not arrived yet.
                 inbox.is_current = False
             await _read(attempt, scope, inbox)
             if inbox.event_for(scope) or is_last_look:
@@ -192,11 +209,13 @@ async def _await_event(attempt: Attempt, scope: Scope, inbox: Inbox, until: int 
 
 
 async def _read(attempt: Attempt, scope: Scope, inbox: Inbox) -> None:
-    """Reads until the operation has its event, or the server has no more."""
-    path, name = f"{path_of('tasks', attempt.task['id'])}/events", scope.operation.label
+    """Fetches events until the operation has one or the server has no more."""
+    path = f"{path_of('tasks', attempt.task['id'])}/events"
+    name = scope.operation.label
     async with inbox.reading:
         while not inbox.is_current and not inbox.event_for(scope):
-            inbox.is_current, events = True, None
+            inbox.is_current = True
+            events = None
             try:
                 events = await attempt.api.request("GET", path, name=name, after=inbox.read_to, untaken=True)
             except InvalidRequest as error:
@@ -213,7 +232,7 @@ async def _read(attempt: Attempt, scope: Scope, inbox: Inbox) -> None:
 
 
 async def url(attempt: Attempt, name: str) -> str:
-    """It is a step, since another worker may reach the server at another address."""
+    """Creates the callback URL in a step, because another worker may reach the server at a different address."""
 
     async def ask() -> Any:
         path = f"{path_of('tasks', attempt.task['id'])}/callbacks"

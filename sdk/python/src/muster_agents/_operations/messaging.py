@@ -40,12 +40,13 @@ async def discover(attempt: Attempt, capability: str, given: AgentFilter) -> lis
 
 
 async def send(attempt: Attempt, agent: AgentTarget, type: str, given: Any) -> str:
-    message = agent_name(agent), checked_str("a message's type", type), checked_json("a payload", given)
+    recipient = agent_name(agent)
+    message = (recipient, checked_str("a message's type", type), checked_json("a payload", given))
 
     async def post() -> str:
         return await agents.send_message(attempt.api, *message, await request_key(attempt, *message))
 
-    return await request_once(attempt, Step(f"send {type} to {message[0]}"), post, *message, is_effect=True)
+    return await request_once(attempt, Step(f"send {type} to {recipient}"), post, *message, is_effect=True)
 
 
 async def publish(attempt: Attempt, channel: str, given: Any) -> None:
@@ -66,7 +67,7 @@ async def publish(attempt: Attempt, channel: str, given: Any) -> None:
                 ) from error
             if error.code != "not_enabled":
                 raise
-            # Only a channel with history remembers keys.
+            # Only a channel that stores its history supports idempotency keys.
             await attempt.api.request("POST", path, {"data": data})
 
     await request_once(

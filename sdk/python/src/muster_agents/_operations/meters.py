@@ -1,4 +1,8 @@
-"""Reports what a task uses, and waits while its rules or its budget have no room."""
+"""Reports a task's usage, and waits while a rate limit or a budget has no capacity.
+
+A long wait parks the task, which frees its slot on the worker and later replays the handler. A task is not
+parked if the replay would repeat work that has already been paid for.
+"""
 
 import asyncio
 import uuid
@@ -15,22 +19,27 @@ from .._shared.options import Amount
 from .._shared.values import digest, now_ms
 from .waits import wait_until
 
-# A task keeps its slot for a wait up to this long. One that cannot be parked asks again so often.
+# A task keeps its slot during a wait of up to this length. A task that cannot be parked polls at this
+# interval.
 _SHORT_WAIT_MS = 2_000
-# How often a step asks again while other branches keep its task from being parked.
+# How often a step polls while other branches prevent its task from being parked.
 _POLL_MS = 5_000
-# The server names no longer wait for a rule. A longer one is for the answer to a budget's question.
+# The server never returns a longer wait for a rate limit. A longer wait means that a budget has asked a
+# person whether to continue.
 _RULE_WAIT_MS_MAX = 60_000
-# How long a rule may hold a slot in the middle of a step.
+# How long a rate limit may keep a slot occupied in the middle of a step.
 _IN_PLACE_WAIT_MS_MAX = 300_000
 
-# Set for steps that only record or deliver other work. Stopping those would lose what is paid for.
+# True for steps that only record or deliver other work. Stopping them would lose work that is already paid
+# for.
 only_records: ContextVar[bool] = ContextVar("muster_only_records", default=False)
 
 
 @contextmanager
 def exempt_from_budget() -> Iterator[None]:
-    """Lets the library's own steps begin although a budget is spent. They must run none of the application's code."""
+    """Lets the library's own steps begin although a budget is spent. They must not run the application's
+    code.
+    """
     token = only_records.set(True)
     try:
         yield
@@ -45,7 +54,7 @@ _reporting: set[asyncio.Future[None]] = set()
 
 
 async def uninterrupted(reporting: Awaitable[None]) -> None:
-    """Finishes a report even if the caller is cancelled, which a framework may do again at every `await`."""
+    """Finishes a report even if the caller is cancelled. Some frameworks cancel again at every `await`."""
     running = asyncio.ensure_future(reporting)
     _reporting.add(running)
     running.add_done_callback(_reporting.discard)
@@ -70,15 +79,20 @@ async def acquire(attempt: Attempt, amounts: Mapping[str, Amount | None]) -> Non
 
 
 async def count(attempt: Attempt, amounts: Mapping[str, Amount | None]) -> None:
-    """Like `use`, for a caller that knows that it has just paid, even if in a replay."""
+    """Like `use`, but always counts the usage, because the caller knows that it is real even during a replay."""
     if (report := _new_report(attempt, amounts))["amounts"]:
         await uninterrupted(_send(attempt, report))
 
 
 async def acquire_in_place(attempt: Attempt, amounts: Mapping[str, Amount | None]) -> None:
-    """In the middle of work that parking would repeat. That work may end before a budget's question is answered."""
+    """Acquires capacity in the middle of work that parking would repeat.
+
+    If a budget asks a person whether to continue, the work may finish without waiting for the answer.
+    """
     attempt.raise_if_ended()
-    report, end_ms = _new_report(attempt, amounts), now_ms() + _IN_PLACE_WAIT_MS_MAX
+    report = _new_report(attempt, amounts)
+    end_ms = now_ms() + _IN_PLACE_WAIT_MS_MAX
+
     while ms := await _ask(attempt, report):
         if ms > _RULE_WAIT_MS_MAX:
             await attempt.report_usage(report)
@@ -91,7 +105,7 @@ async def acquire_in_place(attempt: Attempt, amounts: Mapping[str, Amount | None
 
 
 async def check_budget(attempt: Attempt, scope: Scope) -> None:
-    """Before new work begins."""
+    """Waits until the budgets allow new work to begin."""
     if attempt.checks_budget and not only_records.get():
         await wait_for_budget(attempt, scope)
 
@@ -101,12 +115,14 @@ async def wait_for_budget(attempt: Attempt, scope: Scope) -> None:
 
 
 async def has_room(attempt: Attempt) -> bool:
-    """Whether new work may begin. If not, a budget that asks has asked."""
+    """Returns whether new work may begin. If not, a budget that is set to ask a person has opened its
+    question.
+    """
     return not await _ask(attempt, {"id": str(uuid.uuid4())})
 
 
 def _scope_of(attempt: Attempt) -> Scope | None:
-    """None in a graph's node, and in a try that is over. What those use is paid for all the same."""
+    """Returns the caller's scope, or None in a LangGraph node or an abandoned try. Usage there still counts."""
     try:
         return attempt.scope()
     except (asyncio.CancelledError, Fatal):
@@ -130,7 +146,10 @@ def _new_report(attempt: Attempt, given: Mapping[str, Amount | None]) -> UsageRe
 
 
 def _has_paid(scope: Scope) -> bool:
-    """Whether a replay would pay again: in a step for anything, in the handler for what follows its last operation."""
+    """Returns whether a replay would repeat reported usage.
+
+    A replay repeats all of a step, but only the part of the handler that follows its last operation.
+    """
     last_order = _reports_of(scope).last_order
     return last_order is not None and (scope.parent is not None or last_order == scope.last_order)
 
@@ -140,7 +159,7 @@ def _if_parkable(scope: Scope | None) -> Scope | None:
 
 
 def _is_passed_through(attempt: Attempt, scope: Scope) -> bool:
-    """Whether an earlier attempt or task is known to have got beyond this point."""
+    """Returns whether an earlier attempt or task is known to have passed this point."""
     if scope.last_order:
         return scope.last_order <= attempt.last_inherited_order or (scope.is_replaying and not scope.parent)
     return any(record["attempt"] != attempt.number for record in attempt.replay.records.inside(scope.key))
@@ -149,19 +168,22 @@ def _is_passed_through(attempt: Attempt, scope: Scope) -> bool:
 def _report(
     attempt: Attempt, scope: Scope | None, given: Mapping[str, Amount | None], *, is_acquiring: bool
 ) -> UsageReport | None:
-    """None for code that a replay or a retry only passes through."""
+    """Builds a usage report, or returns None for code that a replay or a retry merely passes through again."""
     amounts = _filled(given)
     report: UsageReport = {"id": str(uuid.uuid4()), "amounts": amounts}
     if not scope:
         return report
+
     reports = _reports_of(scope)
     reports.has_acquired |= is_acquiring
-    # After an operation, a report may be about that one's result, which a replay gets without paying again.
+    # A report that follows an operation may be about that operation's result, which a replay gets for free.
     is_real = scope.parent is not None and (reports.has_acquired or not scope.last_order)
     if not is_real and _is_passed_through(attempt, scope):
         return None
+
     if reports.last_order != scope.last_order:
-        reports.last_order, reports.counts = scope.last_order, Counter()
+        reports.last_order = scope.last_order
+        reports.counts = Counter()
     failures = [scope.state.get("failures", 0), attempt.task.get("tries")] if scope.parent else []
     place = digest([scope.key, scope.last_order, failures, amounts])
     reports.counts[place] += 1
@@ -177,7 +199,7 @@ async def _wait_for_room(attempt: Attempt, parkable: Scope | None, report: Usage
 
 
 async def pause_for_budget(attempt: Attempt, ms: int) -> None:
-    """Waits before the caller repeats a request that a budget has refused."""
+    """Waits before the caller repeats a request that a budget has rejected."""
     await _pause(attempt, _if_parkable(_scope_of(attempt)), ms)
 
 
@@ -192,7 +214,7 @@ async def _pause(attempt: Attempt, parkable: Scope | None, ms: int) -> None:
 
 
 async def _ask(attempt: Attempt, report: UsageReport) -> int:
-    """Returns how long to wait."""
+    """Asks the server for capacity. Returns 0 if it was granted, and otherwise the milliseconds to wait."""
     try:
         with attempt.ending_if_lost():
             answer = await attempt.report_usage({**report, "acquire": True})

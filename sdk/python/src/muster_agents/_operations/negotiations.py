@@ -1,4 +1,6 @@
-"""Negotiates as a buyer. One step opens the negotiation, and a further one answers each of the server's events."""
+"""Implements `task.negotiate` for the buyer. One step opens the negotiation, and one more step handles each
+change.
+"""
 
 import functools
 from collections.abc import Mapping
@@ -17,15 +19,16 @@ from .events import DEAL_PREFIX, receive
 from .messaging import request_once
 from .steps import Step, idempotency_key
 
-# The server rejects a negotiation in its opener's name with this reason. The task's retry then opens another.
+# When a task ends, the server rejects its open negotiations on the buyer's behalf, with this reason. A retry
+# of the task then opens a new negotiation.
 _TASK_ENDED = "its task has ended"
 
 
 class _Standing(TypedDict):
-    """What a step records of a negotiation."""
+    """The state of a negotiation, as a step records it."""
 
     negotiation_id: str
-    # The task that ran the step, which a retry of it can tell from itself.
+    # The task that ran the step. A retry uses it to recognise a step of the original task.
     task_id: str
     # The server's status, or `withdrawn`.
     status: str
@@ -37,12 +40,11 @@ class _Standing(TypedDict):
 
 def _standing(attempt: Attempt, negotiation: Negotiation) -> _Standing:
     is_own_end = negotiation["ended_by"] == negotiation["client_agent_id"]
+    is_withdrawn = is_own_end and negotiation["reason"] == _TASK_ENDED
     return {
         "negotiation_id": negotiation["id"],
         "task_id": attempt.task["id"],
-        "status": "withdrawn"
-        if is_own_end and negotiation["reason"] == _TASK_ENDED
-        else negotiation["status"],
+        "status": "withdrawn" if is_withdrawn else negotiation["status"],
         "reason": negotiation["reason"],
         "provider_agent_id": negotiation["provider_agent_id"],
         "agreement_id": negotiation["agreement_id"],
@@ -53,27 +55,32 @@ def _standing(attempt: Attempt, negotiation: Negotiation) -> _Standing:
 async def negotiate(
     attempt: Attempt, agent: AgentTarget, offer: Amount, limit: Amount | None, capability: str | None
 ) -> Deal:
-    # This fails in a graph's node, which could open a negotiation but not wait for it.
+    # This call fails in a LangGraph node, which could open a negotiation but could not wait for it.
     attempt.scope()
-    seller, bid = agent_name(agent), micros_of(offer, "`offer`")
+
+    seller = agent_name(agent)
+    bid = micros_of(offer, "`offer`")
     most = bid if limit is None else micros_of(limit, "`limit`")
     if bid > most:
         raise Fatal(
             "`offer` must not be above `limit`: `offer` is your opening price, and `limit` is the most "
             "that you will pay"
         )
+
     if (
         capability is None
         and isinstance(agent, Mapping)
         and isinstance(found := agent.get("capability"), str)
     ):
         capability = found
+
     try:
         end = await _bargain(attempt, seller, bid, most, capability)
         while end["status"] in ("withdrawn", "expired"):
             end = await _bargain(attempt, seller, bid, most, capability)
     except NotFound as error:
         raise NoDeal(f"the agent {seller} was not found, or does not accept work from you") from error
+
     if not end["agreement_id"]:
         raise NoDeal(f"the negotiation with {seller} was rejected: {end['reason'] or 'no reason given'}")
     if micros_of(end["amount"]) > most:
@@ -82,10 +89,15 @@ async def negotiate(
 
 
 async def _bargain(attempt: Attempt, seller: str, bid: int, limit: int, capability: str | None) -> _Standing:
-    """Runs one negotiation to its end. Its later operations have its id, so parallel ones may come in any order."""
+    """Runs one negotiation to its end.
+
+    The keys of the later operations contain the negotiation's id, so parallel negotiations can run in any
+    order.
+    """
 
     async def open() -> _Standing:
-        to, terms = await agent_id(attempt.api, seller), without_none(capability=capability)
+        to = await agent_id(attempt.api, seller)
+        terms = without_none(capability=capability)
         id = await idempotency_key(attempt)
         return _standing(attempt, await attempt.negotiator.open(id, to, bid, terms, attempt.task["id"]))
 
@@ -100,7 +112,7 @@ async def _bargain(attempt: Attempt, seller: str, bid: int, limit: int, capabili
 
 
 async def _answer(attempt: Attempt, id: str, limit: int, opener: str) -> _Standing:
-    """It goes by the server's state, because an event may stand for several moves or for none."""
+    """Responds to the current state on the server, because one event can stand for several moves or for none."""
     negotiation = await attempt.negotiator.read(id)
     is_own_turn = negotiation["offers"][-1]["agent_id"] == negotiation["provider_agent_id"]
     if negotiation["status"] == "open" and is_own_turn:

@@ -1,4 +1,4 @@
-"""Asks a task's client, and replays the answer."""
+"""Implements `task.ask` and `task.approve`, which ask a person and record the answer."""
 
 from contextvars import ContextVar
 from typing import Any
@@ -14,10 +14,11 @@ from .._shared.parts import ToolCallPart, ToolResultPart
 from .._shared.values import Duration, as_text, digest, milliseconds, ms_of
 from .rivals import order_outcome, order_timer
 
-# Leaves room for a suffix within the server's 128.
+# The server allows 128 characters in a question's id. The rest is reserved for a suffix.
 _QUESTION_ID_CHARS = 120
 
-# True in a run whose approver an older library ignored. A parked task must still replay the questions of that library.
+# True in a framework run whose `approver` option an older release ignored, so that it asked the client
+# instead. A parked task must still be able to replay those questions.
 formerly_asked_client: ContextVar[bool] = ContextVar("muster_formerly_asked_client", default=False)
 
 
@@ -32,10 +33,9 @@ async def whole_answer(
     asked = digest(checked_depth("a question", question))
     name = str(id or asked)
     kind: Kind = "approval" if question["kind"] == "approval" else "question"
-    async with attempt.operation(Operation(f"question:{name}", kind, str(id or kind), asked)) as (
-        scope,
-        record,
-    ):
+    operation = Operation(f"question:{name}", kind, str(id or kind), asked)
+
+    async with attempt.operation(operation) as (scope, record):
         former = digest({**question, "to": "client"}) if formerly_asked_client.get() else asked
         if record and record.get("digest") not in (asked, former):
             raise ReplayDiverged(
@@ -46,6 +46,7 @@ async def whole_answer(
             await attempt.replay_output(scope, record)
         else:
             await _run(attempt, scope, record, name, question, expires_ms)
+
         answer: Answer = decode_result(attempt.replay.records.get(scope.key))
         if "error" in answer:
             raise Fatal(f"the question {name!r} was answered with an error: {as_text(answer['error'])}")
@@ -61,12 +62,14 @@ async def _run(
         question = {**question, "call": f"approval_{digest([attempt.task['id'], scope.key])}{suffix}"}
         arguments = as_text({"prompt": question["prompt"]})
         call = {"type": "tool_call", "id": question["call"], "name": "approval", "arguments": arguments}
+
     if record.get("status") == "waiting":
         id = record["question"]
         scope.final = [call] if call else []
     else:
         id = _unused_id(attempt, name[:_QUESTION_ID_CHARS])
         await attempt.begin(scope, {"question": id}, call)
+
     answer = await _await_answer(attempt, scope, {**question, "id": id, "ends_step": False}, expires_ms)
     changes: RecordChanges = {
         "status": "caught" if "error" in answer else "completed",
@@ -90,24 +93,31 @@ def _unused_id(attempt: Attempt, name: str) -> str:
 
 
 async def _await_answer(attempt: Attempt, scope: Scope, question: Question, expires_ms: int | None) -> Answer:
-    id, outcomes = question["id"], attempt.outcomes
+    id = question["id"]
+    outcomes = attempt.outcomes
     if expiry := attempt.task.get("expired_questions", {}).get(id):
         await order_timer(attempt, scope, ms_of(expiry))
-        # No other branch has won before the expiry. The server fails a task that is parked with such a question.
+        # No other branch won before the question expired. The server fails a task that parks with an expired
+        # question.
         attempt.park_for(1)
         attempt.raise_if_ended(scope)
+
     outcomes.listen(f"question:{id}", lambda: attempt.wake(scope))
-    if not outcomes.answer(id) and all(asked["id"] != id for asked in attempt.task.get("questions") or ()):
+    is_open = any(asked["id"] == id for asked in attempt.task.get("questions") or ())
+    if not outcomes.answer(id) and not is_open:
         try:
             await attempt.send("renew", questions=[question], expires_ms=expires_ms)
         except MusterError as error:
             attempt.raise_if_ended(scope)
-            # The library's ids are well-formed, so the server refuses one only once its question is answered.
+            # The library's ids are always valid, so the server rejects one only if the question is already
+            # answered.
             if error.details.get("field") != "questions[0].id":
                 raise Fatal(str(error)) from error
-            # The server finds the answer through the record, which a checkpoint's question does not have yet.
+            # The server finds the answer through the record, which is still unsent if it came from a
+            # checkpoint.
             await attempt.save(scope)
             await outcomes.refresh()
+
     await attempt.wait(scope, Wait(question=id), lambda: outcomes.answer(id))
     await order_outcome(attempt, scope, outcomes.time_of(f"question:{id}"))
     return outcomes.answer(id)

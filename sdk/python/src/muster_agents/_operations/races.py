@@ -1,4 +1,4 @@
-"""Waits for the first of several branches. Each is a step, so the winner is the one that has a finished record."""
+"""Implements `task.race`. Each branch runs as a step, so the winner is the branch that has a finished record."""
 
 import asyncio
 import functools
@@ -34,7 +34,8 @@ async def _first_of(attempt: Attempt, race: Scope, branches: Mapping[str, Work])
 
     def settle(name: str, winner: Scope) -> None:
         winners.append(name)
-        attempt.aborted([aborted for loser in race.open - {winner} for aborted in replay.abort(loser)])
+        losers = race.open - {winner}
+        attempt.aborted([aborted for loser in losers for aborted in replay.abort(loser)])
         for other in running.keys() - {name}:
             running[other].cancel()
 
@@ -55,8 +56,10 @@ async def _first_of(attempt: Attempt, race: Scope, branches: Mapping[str, Work])
 
 
 async def race(attempt: Attempt, id: str | None, branches: Mapping[str, Work]) -> Winner:
-    replay, label = attempt.replay, ", ".join(branches)
+    replay = attempt.replay
+    label = ", ".join(branches)
     operation = Operation(f"race:{id or label}", "race", label, PARTIAL, None if id else "step")
+
     async with attempt.operation(operation) as (scope, record):
         is_new = not is_finished(record)
 

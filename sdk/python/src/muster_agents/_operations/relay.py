@@ -1,7 +1,8 @@
-"""Writes a child's parts into its parent's stream, exactly once.
+"""Copies a child task's output into its parent's stream exactly once, for `task.call(stream=True)`.
 
-The parent's output becomes final only where the child's is: each `step` part of the child commits the call's record
-with the seq that it has reached. If either worker is lost, a new attempt of the parent takes back the rest.
+The copy becomes permanent only where the child's own output does. Each `step` part of the child commits the
+call's record with the sequence number reached so far. If either worker crashes, a new attempt of the parent
+discards the rest.
 """
 
 import asyncio
@@ -12,13 +13,14 @@ from contextlib import aclosing, asynccontextmanager, suppress
 from .._attempt.attempt import Attempt, log
 from .._attempt.children import has_ended
 from .._replay.outbox import append
-from .._replay.records import state_of
+from .._replay.records import RecordChanges, state_of
 from .._replay.relayed import ChildStream
 from .._replay.scope import Scope, Wait
 from .._rest.api import path_of
 from .._shared.errors import MusterError, Unavailable
 
-# After this much silence the relay asks whether its child is running, and then again at the longer interval.
+# After this much silence, the relay checks whether the child is running. It then checks at the longer
+# interval.
 _FIRST_LOOK_SECONDS = 1
 _LOOK_SECONDS = 5
 _PAUSE_MS = 5_000
@@ -27,18 +29,24 @@ _PAUSE_MS = 5_000
 class Relay:
     def __init__(self, attempt: Attempt, scope: Scope, child: str) -> None:
         record = attempt.replay.records.get(scope.key)
-        # A retry inherits records, but not the stream that they describe.
+        # A retried task inherits the records, but not the stream that they describe.
         self._stream = ChildStream(child, state_of(record) if record["attempt"] else {})
-        self._attempt, self._scope, self._child = attempt, scope, child
+        self._attempt = attempt
+        self._scope = scope
+        self._child = child
         self._is_child_running = True
         self._look_at = 0.0
         self._tasks: list[asyncio.Task[None]] = []
 
     @asynccontextmanager
     async def until_child_ends(self) -> AsyncIterator[None]:
-        """Enters once the child has ended, and writes the rest of its parts on exit. A race is decided in between."""
-        attempt, scope = self._attempt, self._scope
+        """Enters the block when the child has ended, and writes its remaining parts on exit. The block
+        decides any race.
+        """
+        attempt = self._attempt
+        scope = self._scope
         attempt.relaying.add(scope)
+
         try:
             await self._follow()
             yield
@@ -47,7 +55,8 @@ class Relay:
             await self._write()
         except asyncio.CancelledError:
             if scope.unfinished and not attempt.has_ended and attempt.replay.may_commit(scope):
-                # The handler has given up on the call. Its next commit would make these parts final without a record.
+                # The handler has cancelled the call. Its next commit would make these parts permanent without
+                # recording how far they go.
                 self._record_final()
                 attempt.replay.commit(scope, [scope.key])
                 attempt.send_outbox()
@@ -62,12 +71,16 @@ class Relay:
         return bool(stream.restart) or (stream.has_parts and self._attempt.replay.may_send(self._scope))
 
     def _keeps_slot(self) -> bool:
-        """Beside other branches the parts would be held anyway, so the call waits like any other."""
+        """Returns whether the task stays on the worker to relay parts.
+
+        While other branches are open, the parts would be buffered anyway, so the call waits like any other.
+        """
         expects_parts = self._is_child_running or not self._stream.is_current
         return expects_parts and self._attempt.replay.may_send(self._scope)
 
     async def _follow(self) -> None:
-        attempt, scope = self._attempt, self._scope
+        attempt = self._attempt
+        scope = self._scope
 
         def has_news() -> bool:
             return bool(attempt.outcomes.child(self._child)) or self._has_work()
@@ -84,12 +97,16 @@ class Relay:
                 )
 
     async def _write(self) -> None:
-        """Writes the parts that have been read, as far as the next commit."""
-        attempt, scope, stream = self._attempt, self._scope, self._stream
+        """Writes the parts that have been read, up to the next commit."""
+        attempt = self._attempt
+        scope = self._scope
+        stream = self._stream
         if stream.restart:
             self._record()
-            # At once, because a commit of another branch would make the discarded parts final.
+            # The attempt ends at once, because another branch's commit would make the discarded parts
+            # permanent.
             attempt.park_for(1)
+
         attempt.raise_if_ended(scope)
         while stream.has_parts:
             seq, part = stream.take()
@@ -103,9 +120,8 @@ class Relay:
         attempt.send_outbox()
 
     def _record(self) -> str:
-        return self._attempt.replay.record(self._scope, {"status": "waiting", "state": self._stream.state})[
-            "key"
-        ]
+        changes: RecordChanges = {"status": "waiting", "state": self._stream.state}
+        return self._attempt.replay.record(self._scope, changes)["key"]
 
     def _record_final(self) -> str:
         self._stream.make_final()
@@ -117,7 +133,8 @@ class Relay:
             self._tasks = [asyncio.create_task(self._read()), asyncio.create_task(self._watch_child())]
 
     async def _read(self) -> None:
-        attempt, path = self._attempt, f"{path_of('tasks', self._child)}/stream?parts=true"
+        attempt = self._attempt
+        path = f"{path_of('tasks', self._child)}/stream?parts=true"
         try:
             async with aclosing(attempt.api.events(path, "0")) as events:
                 while not self._stream.has_ended:
@@ -126,31 +143,39 @@ class Relay:
                         self._stream.finish_from(await attempt.api.turn(self._child))
                     else:
                         self._stream.add(name, event)
-                    self._is_child_running, self._look_at = True, time.monotonic() + _FIRST_LOOK_SECONDS
+                    self._is_child_running = True
+                    self._look_at = time.monotonic() + _FIRST_LOOK_SECONDS
                     attempt.wake(self._scope)
         except Unavailable as error:
             log.warning("task %s: cannot read the stream of a child task: %s", attempt.task["id"], error)
             attempt.park_for(_PAUSE_MS)
         except Exception as error:
-            # A handler that caught this would go on with a gap in its output.
+            # If the handler could catch this error, it would continue with a gap in its output.
             attempt.fail_with(error)
 
     async def _watch_child(self) -> None:
-        """A child that is not running may need this task's slot. Its next claim wakes the task."""
+        """Polls the child's status.
+
+        A child that is not running may need this task's slot, so the task may then be parked. The child's
+        next claim wakes it.
+        """
         while True:
             if (seconds := self._look_at - time.monotonic()) > 0:
                 await asyncio.sleep(min(seconds, _FIRST_LOOK_SECONDS))
                 continue
-            self._look_at, seq = time.monotonic() + _LOOK_SECONDS, self._stream.read_seq
+            self._look_at = time.monotonic() + _LOOK_SECONDS
+            seq = self._stream.read_seq
             with suppress(MusterError):
                 child = await self._attempt.api.request("GET", path_of("tasks", self._child))
-                # A child that names its provider stays in progress when its worker is lost.
+                # A child that is assigned to a specific agent stays `in_progress` when its worker is lost.
                 is_waiting = child["status"] == "pending" or child.get("waiting_for")
                 self._is_child_running = not is_waiting or self._stream.read_seq > seq
-                # Only the agent that has created a child is told of its end.
+                # The server only notifies the agent that created the child, which may not be this worker's
+                # agent.
                 if has_ended(child):
                     self._attempt.outcomes.child_ended(child)
             if self._scope.unfinished and self._attempt.children.are_blocked:
-                # Another branch cannot commit behind these parts, and would keep the slot that the child needs.
+                # Another branch cannot commit while these parts are unfinished, and would keep the slot that
+                # the child needs.
                 self._attempt.park_for(_PAUSE_MS)
             self._attempt.wake(self._scope)

@@ -1,4 +1,7 @@
-"""Holds an operation in a race back until no other branch can have come first. `contenders` has the rules."""
+"""Blocks an operation in a race until no other branch can have come first.
+
+The operations of the other branches are its competitors. _replay/race_order.py has the rules and an example.
+"""
 
 import asyncio
 
@@ -9,13 +12,16 @@ from .._shared.errors import MusterError
 
 
 def timer_start(attempt: Attempt, scope: Scope) -> int:
-    """The time from which a new sleep or timeout counts."""
+    """Returns the time from which a new sleep or timeout counts."""
     now = attempt.replay.now()
     return scope.contender.timer_start(now) if scope.contender and not scope.is_restored else now
 
 
 async def order_outcome(attempt: Attempt, scope: Scope, stored: int | None, number: int = 0) -> None:
-    """Before a wait takes what has come for it. `stored` is None if the server has named no time."""
+    """Waits for the branch's turn before a wait returns its result.
+
+    `stored` is the time at which the server stored the result, or None if the server did not report one.
+    """
     if contender := scope.contender:
         end = contender.position_of(attempt.replay.now() if stored is None else stored, number)
         await hold(attempt, scope, contender, end)
@@ -24,7 +30,7 @@ async def order_outcome(attempt: Attempt, scope: Scope, stored: int | None, numb
 
 
 async def order_timer(attempt: Attempt, scope: Scope, until: int) -> None:
-    """Before a sleep, a timeout or a backoff ends."""
+    """Waits for the branch's turn before a sleep, a timeout or a backoff ends."""
     if contender := scope.contender:
         await hold(attempt, scope, contender, contender.position_of(until), is_timer=True)
     elif scope.is_restored:
@@ -32,7 +38,7 @@ async def order_timer(attempt: Attempt, scope: Scope, until: int) -> None:
 
 
 async def order_step(attempt: Attempt, scope: Scope) -> None:
-    """Before a step's function is called."""
+    """Waits for the branch's turn before a step's function is called."""
     if contender := scope.contender:
         await hold(attempt, scope, contender, contender.position(attempt.replay.now()), is_start=True)
         contender.resume(attempt.replay.now(), has_waited=False)
@@ -40,7 +46,7 @@ async def order_step(attempt: Attempt, scope: Scope) -> None:
 
 
 async def order_branch(attempt: Attempt, scope: Scope) -> None:
-    """Before a branch wins."""
+    """Waits for the branch's turn before it wins the race."""
     if contender := scope.contender:
         await hold(attempt, scope, contender, contender.position(attempt.replay.now()))
 
@@ -54,17 +60,21 @@ async def hold(
     is_timer: bool = False,
     is_start: bool = False,
 ) -> None:
+    """Blocks the operation until no competitor can end before the position `end`."""
     contender.hold(end, scope.started_ms if is_timer else None)
     attempt.changed.notify()
     known_until = min(end.time, attempt.replay.now())
+
     while True:
         attempt.raise_if_ended(scope)
         if ms := _delay_ms(attempt, contender, is_start):
             await attempt.changed.wait(None if ms == float("inf") else ms / 1000)
             continue
         # A request before every step would cost too much, and only the end of a wait or a branch decides the race.
-        rivals = () if is_start else contender.rivals()
-        if not (stale := [rival for rival in rivals if rival.has_news and rival.checked_at < known_until]):
+        if is_start:
+            break
+        stale = [rival for rival in contender.rivals() if rival.has_news and rival.checked_at < known_until]
+        if not stale:
             break
         await _check(attempt, stale)
     contender.is_held = False
@@ -74,19 +84,20 @@ def _delay_ms(attempt: Attempt, contender: Contender, is_start: bool) -> float:
     replay = attempt.replay
     for rival in contender.rivals():
         scope = replay.contending.get(rival)
-        # The rival cannot begin its wait until a step outside the race has stopped writing, which may take long.
+        # The competitor cannot begin its wait until a step outside the race stops writing, which may take
+        # long.
         if is_start and scope and not rival.end and not replay.may_commit(scope):
             continue
         if ms := rival.delay_ms(contender, replay.now(), is_replaying=_is_replaying(attempt, rival)):
             if scope and rival.has_news:
-                # Its timer is late if the machine was suspended.
+                # The competitor is woken, because its timer fires late if the machine was suspended.
                 attempt.wake(scope)
             return ms
     return 0
 
 
 def _is_replaying(attempt: Attempt, rival: Contender) -> bool:
-    """Whether it has yet to reach recorded operations, which may have ended long ago."""
+    """Returns whether the competitor has yet to reach recorded operations, which may have ended long ago."""
     replay = attempt.replay
     return rival.clock.jumps or any(
         record["kind"] != "message"
@@ -97,8 +108,9 @@ def _is_replaying(attempt: Attempt, rival: Contender) -> bool:
 
 
 async def _check(attempt: Attempt, rivals: list[Contender]) -> None:
-    """Asks the server about these waits, because an announcement may be lost or still on its way."""
-    replay, asked = attempt.replay, []
+    """Asks the server about the competitors' waits, because a notification may be lost or still in transit."""
+    replay = attempt.replay
+    asked = []
     for rival in rivals:
         rival.checked_at = replay.now()
         scope = replay.contending.get(rival)
@@ -110,6 +122,7 @@ async def _check(attempt: Attempt, rivals: list[Contender]) -> None:
         elif wait.question or wait.children:
             rival.is_being_checked = True
             asked.append(rival)
+
     try:
         if asked:
             await attempt.outcomes.refresh()

@@ -1,7 +1,9 @@
-"""Creates the children of `task.start`, and continues them in a retry, where the code that started them does not run.
+"""Creates the children of `task.start`, and continues them in a retry, which skips the code that started
+them.
 
-Each has two records. Its step holds the request, and a retry keeps or drops that with the steps around it. A waiting
-call directly in the handler names the child. A retry reopens that call, and through it the server finds the child.
+Each child has two records. A step record stores the request, and a retry keeps or drops it with the steps
+around it. A waiting call at the top level of the handler stores the child's id. A retry reopens that call,
+and the server finds the child through it.
 """
 
 import json
@@ -17,7 +19,7 @@ from .._shared.errors import Fatal, MusterError
 from .meters import pause_for_budget
 
 ID_SUFFIX = ":$start"
-"""Ends the id of a step that has started a child."""
+"""The suffix of the id of a step that starts a child."""
 
 
 def _call_key(request: TaskRequest) -> str:
@@ -25,28 +27,35 @@ def _call_key(request: TaskRequest) -> str:
 
 
 def recorded_child(attempt: Attempt, request: TaskRequest) -> str | None:
-    """The child that this task has for a request."""
+    """Returns the id of the child that this task has already created for the request, if any."""
     record = attempt.replay.records.get(_call_key(request))
     return record["child"] if record.get("status") == "waiting" else None
 
 
 async def ensure_child(attempt: Attempt, request: TaskRequest) -> str:
-    """Creates or continues the child, unless this task has it. The request's key makes this safe to repeat."""
+    """Creates or continues the child unless this task already has it. The request's key makes this safe to
+    repeat.
+    """
     if child := recorded_child(attempt, request):
         return child
-    replay, key = attempt.replay, _call_key(request)
+
+    replay = attempt.replay
+    key = _call_key(request)
     number = replay.records.get(key).get("number")
     while True:
         [answer] = await request_children(attempt, [{"task": request, "record": number}])
         if not (ms := budget_wait_ms(attempt, answer.get("refusal", {}))):
             break
         await pause_for_budget(attempt, ms)
+
     if not answer.get("child"):
         attempt.raise_if_ended()
         raise refusal_error(answer["refusal"])
+
     child = answer["child"]["id"]
     name = f"started {request.get('capability') or request['provider_agent_id']}"
-    # A retry's `from` drops what began after its step, so this call begins before all.
+    # A retry with `from` drops the operations that began after that step, so this call claims to have begun
+    # first.
     call: RecordChanges = {
         "kind": "call",
         "name": name,
@@ -60,12 +69,17 @@ async def ensure_child(attempt: Attempt, request: TaskRequest) -> str:
 
 
 async def continue_children_in(attempt: Attempt, scope: Scope) -> None:
-    """For a step that does not run again. A refusal fails the task, so that no handler takes it for the step's."""
+    """Continues the children that were started inside a step that the replay skips.
+
+    An error fails the task, so that the handler cannot mistake it for an error of the step.
+    """
     if attempt.is_check:
         return
+
     records = attempt.replay.records
-    # The winner of a race stands for the other branches too.
+    # Only the winner of a race is replayed, so it also continues the children of the other branches.
     outer = scope.parent if scope.parent and scope.operation.kind == "branch" else scope
+
     for request in list(_requests_in(records, records.get(outer.key))):
         try:
             await ensure_child(attempt, request)
@@ -82,7 +96,7 @@ def _requests_in(records: Records, outer: Record) -> Iterator[TaskRequest]:
         yield decode_result(outer)["request"]
     yield from json.loads(state_of(outer).get("started", "[]"))
     for inner in records.inside(outer["key"]):
-        # What the last try of a step did not reach is no part of its result.
+        # A step that the last try of `outer` did not reach is not part of the result of `outer`.
         is_of_earlier_try = inner["kind"] == "step" and inner["status"] in ("pending", "failed")
         if not inner.get("left_behind") and not (is_of_earlier_try and is_finished(outer)):
             yield from _requests_in(records, inner)

@@ -1,4 +1,4 @@
-"""What a turn keeps for later turns, and reads of earlier ones."""
+"""Implements `task.keep` and `task.state`, with which one turn of a conversation saves state for later turns."""
 
 import asyncio
 from typing import Any
@@ -38,8 +38,10 @@ def keep_state(attempt: Attempt, state: Any, name: str) -> None:
 
 
 async def send_states(attempt: Attempt) -> None:
-    """Before the completion, with which they count."""
-    for name, state in attempt.states.items() if _is_turn(attempt) else ():
+    """Sends the saved states. They take effect only when the task then completes."""
+    if not _is_turn(attempt):
+        return
+    for name, state in attempt.states.items():
         with attempt.ending_if_lost():
             await attempt.api.request(
                 "PUT", _path(attempt), {"attempt": attempt.number, "name": name, "state": state}

@@ -1,4 +1,4 @@
-"""Runs a function once, with its own tries if it has any, and replays its result or its exception."""
+"""Implements `task.step`: runs a function with its retries, and records the result or exception for replays."""
 
 import asyncio
 import contextlib
@@ -89,19 +89,22 @@ class StepRun:
     step: Step
     work: Work
     declared: Declared
-    # Called before the outcome is recorded.
+    # Called just before the outcome is recorded.
     on_settled: Callable[[Scope], None] = lambda _: None
-    # Whether a draining worker leaves it to another. The library's own steps are short, and always run.
+    # Whether a worker that is shutting down leaves the step to another worker. The library's own steps are
+    # short, so they always run.
     waits_in_drain: bool = False
 
     async def run(self, operation: Operation, within: Scope | None = None) -> Any:
         attempt = self.attempt
         async with attempt.operation(operation, within) as (scope, record):
-            # A step that was cancelled waits for the same cancellation, before its function is called.
+            # A withdrawn step may never call its function again, because it first waits to be cancelled as
+            # before.
             if is_finished(record) or record.get("status") == "withdrawn":
                 await continue_children_in(attempt, scope)
             if is_finished(record):
                 return await self._replayed(scope, record)
+
             encoded = await self._result(scope, record)
             attempt.raise_if_ended(scope)
             await self._settle(scope)
@@ -126,7 +129,10 @@ class StepRun:
         raise error
 
     async def _result(self, scope: Scope, record: Record) -> RecordChanges:
-        began, status, state = time.monotonic(), record.get("status"), state_of(record)
+        began = time.monotonic()
+        status = record.get("status")
+        state = state_of(record)
+
         try:
             if status == "waiting":
                 await make_time_again(self.attempt, record)
@@ -161,13 +167,14 @@ class StepRun:
             await asyncio.wait([running], timeout=seconds)
         finally:
             was_running = running.cancel()
+
         if not was_running:
             return running.result()
         attempt.aborted(attempt.replay.abandon_try(scope))
         raise TimedOut(f"step {self.step.name!r} took longer than {seconds:g} seconds")
 
     def _delay_ms(self, error: Exception, failures: int) -> int | None:
-        """None if the step is not tried again."""
+        """Returns the delay before the next try, or None if the step is not tried again."""
         if isinstance(error, RetryLater):
             return error.after_ms
         if isinstance(error, Fatal) or failures >= (self.step.retries or 0):
@@ -178,7 +185,8 @@ class StepRun:
         return min(first << min(failures, 30), max(first, _BACKOFF_MS_MAX))
 
     async def _retry_or_raise(self, scope: Scope, error: Exception) -> None:
-        attempt, replay = self.attempt, self.attempt.replay
+        attempt = self.attempt
+        replay = self.attempt.replay
         failures = scope.state.get("failures", 0)
         delay_ms = self._delay_ms(error, failures)
         if delay_ms is None:
@@ -188,11 +196,13 @@ class StepRun:
                 state["exhausted"] = True
             replay.note_failure(scope, error, {"error": describe(error), "state": state})
             raise error
+
         attempt.aborted(replay.abandon_try(scope))
         needs_new_attempt = replay.restart(scope, error)
         until = replay.now() + delay_ms
         if not isinstance(error, RetryLater):
             scope.state["failures"] = failures + 1
+
         state = {"until": until}
         if scope.contender:
             state["at"] = scope.contender.position(until).time
@@ -217,13 +227,17 @@ class StepRun:
 
 
 async def await_same_cancellation(record: Record) -> None:
-    """A timeout that has cancelled an operation in an earlier attempt will do so again."""
+    """If an earlier attempt cancelled the operation, for example by a timeout, waits for that to happen
+    again.
+    """
     if record.get("status") == "withdrawn" and "cancelled_after" in (state := state_of(record)):
         await asyncio.sleep(state["cancelled_after"] + _TIMEOUT_MARGIN_SECONDS)
 
 
 async def idempotency_key(attempt: Attempt) -> str:
-    """The key is stored before it is used. So it does not depend on how a replay recognises the step."""
+    """Returns the step's random key. It is stored before use, so it does not depend on how a replay matches
+    the step.
+    """
     if key_of_node := node_key.get():
         return key_of_node()
     scope = attempt.scope()
@@ -238,6 +252,8 @@ async def idempotency_key(attempt: Attempt) -> str:
 
 
 class _Thrown(TypedDict, total=False):
+    """A stored exception. `classes` has the module and name of its class and of each base class."""
+
     classes: list[list[str]]
     attributes: Object
     message: str
@@ -256,7 +272,9 @@ def _copy_of(error: Exception) -> _Thrown:
 
 
 def _restore(described: _Thrown) -> Exception:
-    """An exception of the nearest class that is loaded. Nothing is imported, and no `__init__` runs."""
+    """Rebuilds an exception as the most specific class that is loaded. Nothing is imported, and no `__init__`
+    runs.
+    """
     for module, name in described.get("classes", []):
         found = getattr(sys.modules.get(module), name, None)
         if isinstance(found, type) and issubclass(found, Exception):

@@ -1,4 +1,4 @@
-"""A handler's files: those of its conversation, and the steps that store its own."""
+"""Loads the files in a task's conversation history, and uploads the handler's own files in steps."""
 
 from typing import cast
 
@@ -21,7 +21,7 @@ def transfers_of(attempt: Attempt) -> Transfers:
 async def read_turns(
     attempt: Attempt, attachments: Attachments | None = None, *, after: str | None, last: int | None = None
 ) -> list[Turn]:
-    """The earlier turns, and this one without its output."""
+    """Returns the earlier turns, followed by the current turn without its output."""
     path = f"{path_of('tasks', attempt.task['id'])}/history"
     *earlier, own = await attempt.api.turns(path, after=after, last=last, files="reference")
     attachments = attachments or Attachments(transfers_of(attempt))
@@ -31,7 +31,9 @@ async def read_turns(
 async def upload(
     attempt: Attempt, data: FileData, name: str | None, media_type: str | None, *, is_shown: bool
 ) -> StoredFile:
-    """The content is no argument of the step, since a replay may make it anew, with another time in it."""
+    """Uploads in a step. The content is not hashed, because a replay may produce different bytes, such as a
+    new date.
+    """
     name = name_of(data, name)
 
     async def store() -> StoredFile:

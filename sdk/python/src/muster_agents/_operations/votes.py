@@ -1,4 +1,6 @@
-"""Opens a team's vote in a step, and waits for the event that has its result."""
+"""Implements `task.vote`, which opens a team's vote in a step and waits for the event that contains the
+result.
+"""
 
 import math
 from collections.abc import Sequence
@@ -20,12 +22,14 @@ _DAY_SECONDS = 86_400
 async def _team_id(api: Api, team: str) -> str:
     if ID.fullmatch(team):
         return team
+
     ids: list[str] = [own["id"] for own in await api.items("/api/v1/teams") if own["name"] == team]
     if not ids:
         raise NotFound(
             f"this agent is not in a team named {team!r}: check the name, or add the agent to the team",
             "not_found",
         )
+
     if len(ids) > 1:
         raise Conflict(
             f"this agent is in {len(ids)} teams named {team!r}: pass the team's id", "ambiguous_team"
@@ -36,10 +40,11 @@ async def _team_id(api: Api, team: str) -> str:
 async def vote(
     attempt: Attempt, team: str, question: str, options: Sequence[str], timeout: Duration | None
 ) -> str | None:
-    # This fails in a graph's node, which could open a vote but not wait for it.
+    # This call fails in a LangGraph node, which could open a vote but could not wait for it.
     attempt.scope()
     if isinstance(options, str):
         raise Fatal("a vote's options must be a list of strings")
+
     asked = {
         "question": checked_str("a vote's question", question),
         "options": [checked_str("a vote's option", option) for option in options],
@@ -55,12 +60,13 @@ async def vote(
     opening = Step(f"vote in {checked_str('a team', team)}")
     while True:
         id = await request_once(attempt, opening, open, asked)
-        # The server closes the vote. This timeout only moves the task's deadline beyond that.
+        # The server closes the vote. This timeout only extends the task's deadline beyond the end of the
+        # vote.
         event = await receive(attempt, DEAL_PREFIX + id, seconds + _DAY_SECONDS, None)
         # After an outage, the server may close it even later.
         result = (event or await receive(attempt, DEAL_PREFIX + id, None, ...)).body
         if not isinstance(result, dict) or "winner" not in result:
             raise Fatal(f"the vote {id} has no result, because its team was erased or its record is damaged")
-        # A vote is withdrawn when its task ends, so this is a retry.
+        # The server withdraws a vote when its task ends. This task is then a retry, and opens a new vote.
         if not result.get("withdrawn"):
             return cast(str | None, result["winner"])

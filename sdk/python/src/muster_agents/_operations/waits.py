@@ -1,4 +1,6 @@
-"""Waits for a time, and for steering messages."""
+"""Implements `task.sleep`, and `task.messages`, which yields the steering messages that users send to a
+running task.
+"""
 
 import asyncio
 import itertools
@@ -15,14 +17,15 @@ from .._shared.values import Duration, Object, milliseconds, ms_of
 from .rivals import hold, order_timer, timer_start
 
 _DAY_MS = 86_400_000
-# A shorter sleep keeps its slot, and is worth no request unless it passes the deadline.
+# A shorter sleep keeps its slot. It only asks for a later deadline if it would end after the current one.
 _SHORT_SLEEP_MS = 2_000
 
 
 async def make_time(attempt: Attempt, ms: int) -> bool:
-    """Moves a default deadline that a wait comes close to. Returns False if the client's own is in the way."""
+    """Extends a default deadline if a wait would end close to it. Returns False if the client's deadline forbids it."""
     deadline = attempt.task.get("deadline_at")
-    if deadline and ms + (_DAY_MS if ms > _SHORT_SLEEP_MS else 0) > ms_of(deadline) - attempt.replay.now():
+    margin_ms = _DAY_MS if ms > _SHORT_SLEEP_MS else 0
+    if deadline and ms + margin_ms > ms_of(deadline) - attempt.replay.now():
         try:
             await attempt.send("renew", needs_ms=ms)
         except MusterError as error:
@@ -33,13 +36,15 @@ async def make_time(attempt: Attempt, ms: int) -> bool:
 
 
 async def make_time_again(attempt: Attempt, record: Record) -> None:
-    """A retry has a new deadline, which an inherited wait has not moved yet."""
+    """Extends the deadline for a wait that was copied from the original task, because a retry has a new
+    deadline.
+    """
     if not record.get("attempt") and (left_ms := state_of(record).get("until", 0) - attempt.replay.now()) > 0:
         await make_time(attempt, left_ms)
 
 
 async def wait_until(attempt: Attempt, scope: Scope, wait: Wait, ms_max: float = math.inf) -> None:
-    """Returns after `ms_max` at the latest, unless the task is parked."""
+    """Waits until `wait.until`, but for at most `ms_max` unless the task is parked."""
     if wait.needs_new_attempt:
         await attempt.wait(scope, wait, lambda: False)
     is_over = asyncio.Event()
@@ -48,7 +53,8 @@ async def wait_until(attempt: Attempt, scope: Scope, wait: Wait, ms_max: float =
         is_over.set()
         attempt.wake(scope)
 
-    now, until = attempt.replay.now, wait.until or 0
+    now = attempt.replay.now
+    until = wait.until or 0
     if (left_ms := until - now()) > 0:
         timer = attempt.loop.call_later(min(left_ms, ms_max) / 1000, end)
         try:
@@ -68,10 +74,9 @@ async def sleep(attempt: Attempt, duration: Duration) -> None:
             await make_time_again(attempt, record)
         else:
             until = timer_start(attempt, scope) + ms
-            # In a race a sleep is a timeout, which need not end.
-            if not await make_time(attempt, ms) and all(
-                outer.operation.kind != "race" for outer in scope.path
-            ):
+            # In a race, a sleep acts as a timeout and may never end, so it may pass the deadline.
+            is_in_race = any(outer.operation.kind == "race" for outer in scope.path)
+            if not await make_time(attempt, ms) and not is_in_race:
                 # A replay builds this text again, so rewording it could make a parked task diverge.
                 raise Fatal(f"a sleep of {ms} ms would end after the deadline that the task's caller has set")
             await attempt.begin(scope, {"state": {"until": until}})
@@ -81,8 +86,10 @@ async def sleep(attempt: Attempt, duration: Duration) -> None:
 
 
 async def messages(attempt: Attempt, wait: bool) -> AsyncGenerator[str, None]:
-    replay, scope = attempt.replay, attempt.scope()
+    replay = attempt.replay
+    scope = attempt.scope()
     prefix = replay.next_key(scope, "messages")
+
     for key in (f"{prefix}/{number}" for number in itertools.count(1)):
         outer = scope.contender
         contender = outer and Contender(outer, "message", key, outer.clock, replay.now())
@@ -109,11 +116,12 @@ async def messages(attempt: Attempt, wait: bool) -> AsyncGenerator[str, None]:
 
 
 async def unread_messages(attempt: Attempt) -> list[Object]:
-    """Returns the steering messages that the task has not taken yet, oldest first."""
+    """Returns the steering messages that the task has not consumed yet, oldest first."""
     path = f"{path_of('tasks', attempt.task['id'])}/messages"
     steering = await attempt.api.request("GET", path, steering=True)
     if any(message["id"] not in attempt.message_ids for message in steering):
-        # A framework module takes a message by writing it in a step, which a replay may not have reached yet.
+        # A framework integration consumes a message by writing it in a step, which a replay may not have
+        # reached yet.
         attempt.message_ids.update(
             part["id"]
             for record in attempt.replay.records.all()
@@ -127,8 +135,9 @@ async def unread_messages(attempt: Attempt) -> list[Object]:
 async def _take_message(
     attempt: Attempt, scope: Scope, key: str, contender: Contender | None, is_listener: bool
 ) -> bool:
-    """Returns False if there is no new message."""
-    attempt.outcomes.message_readers += is_listener
+    """Consumes the oldest unread message. Returns False if there is none."""
+    if is_listener:
+        attempt.outcomes.message_readers += 1
     try:
         message = next(iter(await unread_messages(attempt)), None)
         attempt.raise_if_ended(scope)
@@ -138,7 +147,7 @@ async def _take_message(
         if contender and end:
             await hold(attempt, scope, contender, end)
             if message["id"] in attempt.message_ids:
-                # Another listener has taken it meanwhile.
+                # Another listener has consumed the message in the meantime.
                 contender.end = None
                 return True
         attempt.message_ids.add(message["id"])

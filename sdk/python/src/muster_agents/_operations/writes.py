@@ -1,4 +1,4 @@
-"""Finds the step that a write belongs to if it comes from a thread that the application has started."""
+"""Finds the step that a write belongs to, if the write comes from a thread that the application has started."""
 
 from .._attempt.attempt import Attempt, current_place
 from .._shared.errors import Fatal
@@ -9,6 +9,7 @@ async def write_from_any_thread(attempt: Attempt, part: WorkerPart) -> None:
     """A new thread inherits no context variables. Its writes belong to the running step, if there is only one."""
     if current_place.get() or not attempt.replay.root.open:
         return await attempt.write(part)
+
     attempt.raise_if_ended()
     running = [place for place in attempt.running_steps if place.generation == place.scope.generation]
     inner = max(running, key=lambda place: len(place.scope.path), default=None)
@@ -21,6 +22,7 @@ async def write_from_any_thread(attempt: Attempt, part: WorkerPart) -> None:
         # An exception would end only that thread, and the task would complete without its output.
         attempt.fail_with(error)
         raise error
+
     token = current_place.set(inner)
     try:
         await attempt.write(part)

@@ -1,4 +1,8 @@
-"""Reads the checkpoint of a task that an older library has parked, as step records."""
+"""Converts a checkpoint into step records.
+
+Older releases of the library saved a task's progress as one checkpoint, with an entry for each operation. A
+task that such a release parked must still be able to resume.
+"""
 
 import re
 from typing import cast
@@ -8,7 +12,7 @@ from .._shared.values import Object, as_text
 from .records import Kind, Record, RecordChanges, Records
 from .results import encode_result
 
-# The key of the scope around it, then the kind and name of the operation itself.
+# The groups are the key of the enclosing operation, then the kind and the name of the operation itself.
 _KEY = re.compile(r"(.*#\d+|)/(step|question|call|sleep|messages):?(.*?)#\d+(?:/\d+)?", re.DOTALL)
 
 
@@ -37,11 +41,12 @@ def _changes_of(entry: Object) -> RecordChanges:
 
 
 def import_entries(records: Records, entries: dict[str, Object], attempt: int, now: int) -> list[Record]:
-    """Adds the entries that are no records yet, and returns them."""
+    """Adds a record for each checkpoint entry that has none yet, and returns the new records."""
 
     def add(key: str) -> None:
         if records.get(key) or not (parts := _KEY.fullmatch(key)):
             return
+
         parent_key, kind, name = parts.groups()
         add(parent_key)
         entry = entries.get(key, {})

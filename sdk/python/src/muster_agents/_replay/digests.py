@@ -1,4 +1,6 @@
-"""The hash of a step's arguments, which may be anything, by which a replay recognises the step."""
+"""Hashes a step's arguments, so that a replay can match the step to its record. The arguments can be of any
+type.
+"""
 
 import dataclasses
 import enum
@@ -10,12 +12,15 @@ from .._shared.file_values import without_signatures
 from .._shared.values import Object
 from .namesakes import PARTIAL
 
-# An agent passes its whole history to every step, so reading all of it would cost the square of its length.
+# An agent passes its whole history to every step. Without these limits, the total cost of hashing would grow
+# with the square of the history's length.
 _VALUES_MAX = 500
 _CHARS_MAX = 64 * 1024
 
 
 class _Reader:
+    """Builds the text that is hashed, and tracks whether that text covers all of the arguments."""
+
     def __init__(self) -> None:
         self.is_whole = True
         self._values = 0
@@ -31,13 +36,15 @@ class _Reader:
             return self._text(str(value))
         if isinstance(value, list | tuple):
             return self._list(value, value)
-        # The order of a set varies from process to process, so only a whole one can be compared.
+        # The iteration order of a set differs between processes, so a set can only be compared if all of it
+        # is read.
         if isinstance(value, set | frozenset) and len(value) < _VALUES_MAX - self._values:
             return f"{{{sorted(map(self.describe, value))}}}"
         if isinstance(value, dict):
             return self._fields(value)
         if is_model(type(value)):
             return self._fields(vars(value))
+
         if dataclasses.is_dataclass(value) and not isinstance(value, type):
             return self._fields(
                 {field.name: getattr(value, field.name, None) for field in dataclasses.fields(value)}
@@ -51,11 +58,13 @@ class _Reader:
     def _text(self, whole: str | bytes) -> str:
         read = whole[: max(0, _CHARS_MAX - self._chars)]
         self._chars += len(read)
-        return f"{len(whole)}:{read!a}{self._unknown() if len(read) < len(whole) else ''}"
+        suffix = self._unknown() if len(read) < len(whole) else ""
+        return f"{len(whole)}:{read!a}{suffix}"
 
     def _fields(self, fields: Object) -> str:
         names = sorted(fields, key=str) if len(fields) < _VALUES_MAX else fields
-        return f"{{{self._list((item for name in names for item in (name, fields[name])), fields)}}}"
+        names_and_values = (item for name in names for item in (name, fields[name]))
+        return f"{{{self._list(names_and_values, fields)}}}"
 
     def _list(self, items: Iterable[object], whole: Collection[object]) -> str:
         read: list[str] = []
@@ -74,4 +83,5 @@ def digest_of_arguments(args: tuple[object, ...], kwargs: Object) -> str:
         described = reader.describe([args, kwargs])
     except RecursionError:
         return PARTIAL
-    return ("" if reader.is_whole else PARTIAL) + hashlib.sha256(described.encode()).hexdigest()[:24]
+    prefix = "" if reader.is_whole else PARTIAL
+    return prefix + hashlib.sha256(described.encode()).hexdigest()[:24]

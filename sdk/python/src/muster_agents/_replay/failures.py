@@ -1,4 +1,9 @@
-"""Remembers the operations that have failed, and decides which of them the next try runs again. It does no I/O."""
+"""Tracks the operations that have failed, and decides which of them the next try runs again. This module does
+no I/O.
+
+A scope is the handler or one of its operations. Its output mark is the key of the operation at which its
+permanent output ends. A replay does not send the output before the mark again.
+"""
 
 from collections import defaultdict
 from collections.abc import Iterable
@@ -12,12 +17,16 @@ from .scope import Scope
 class _Failure:
     scope: Scope
     error: BaseException
-    # How many operations had begun when the handler got the error.
+    # The number of operations that had begun when the handler received the error.
     ended_at: int | None = None
 
 
 def _peer_of(record: Record) -> str:
-    """The namesakes of a failed operation are its peers in a loop, and undo nothing."""
+    """Returns a value that all operations with this record's name share.
+
+    An operation with the same name as a failed one is assumed to be another iteration of a loop, and not a
+    cleanup.
+    """
     return f"call {record['name']}" if record["kind"] == "call" else stem_of(record["key"])
 
 
@@ -25,10 +34,10 @@ class Failures:
     def __init__(self, records: Records) -> None:
         self._records = records
         self._failures: dict[Scope, _Failure] = {}
-        # The operations' keys in the order of their beginning, and each one's place there.
+        # The keys of the operations in the order in which they began, and the index of each key in that list.
         self._begun: list[str] = []
         self._places: dict[str, int] = {}
-        # How many operations had begun at a scope's last write.
+        # For each scope's key, the number of operations that had begun when the scope last wrote output.
         self._last_writes: dict[str, int] = {}
         self.last_ended: Scope | None = None
 
@@ -48,32 +57,40 @@ class Failures:
         self._failures[scope] = _Failure(scope, error)
 
     def blame(self, scope: Scope, error: BaseException) -> None:
-        """For a completed step whose result has led to an error. If that error ends the try, the step runs again."""
+        """Links an error to the completed step whose result caused it. If the error ends the try, the step
+        reruns.
+        """
         self._failures[scope] = _Failure(scope, error, len(self._begun))
 
     def prepare_retry(self, cause: BaseException, outer: Scope) -> list[Record]:
-        """Lets the next try of `outer` repeat the failed steps that it has not dealt with, and go on differently.
+        """Marks the steps whose errors `outer` did not handle as failed, so that the next try of `outer`
+        reruns them.
 
-        Returns their records, those that `cause` came from first.
+        Returns their records. The steps that led to `cause` come first.
         """
         errors = (cause, cause.__cause__, cause.__context__, *getattr(cause, "exceptions", ()))
         causes = {id(error) for error in errors}
         inside = [failure for failure in self._failures.values() if outer in failure.scope.path]
         latest = [failure for failure in inside if failure.ended_at in (None, len(self._begun))]
-        blamed = dict.fromkeys([*(failure for failure in inside if id(failure.error) in causes), *latest])
+        causing = [failure for failure in inside if id(failure.error) in causes]
+        blamed = dict.fromkeys([*causing, *latest])
+
         moved = {outer.key}
         failed = []
         for scope in (failure.scope for failure in blamed):
-            # A child's end stays in the stream, since the next try finds the same child.
+            # The output of a failed child stays in the stream, because the next try finds the same child.
             if scope.parent and scope.operation.kind != "call":
                 self._move_mark_back(scope.parent.key, self._places[scope.key])
                 moved.add(scope.parent.key)
             failed.append(self._records.put(scope.key, {"status": "failed"}))
+
         if not outer.parent:
             self._flag_cleanup(blamed)
         for failure in inside:
             del self._failures[failure.scope]
-        # The operations after the last write may be those of `except` or `finally`.
+
+        # Operations after the last write may belong to an `except` or `finally` block, which the next try may
+        # skip.
         if outer.key in self._last_writes:
             self._move_mark_back(outer.key, self._last_writes.pop(outer.key))
         elif not outer.is_replaying:
@@ -82,14 +99,17 @@ class Failures:
         return failed
 
     def _flag_cleanup(self, blamed: Iterable[_Failure]) -> None:
+        """Flags the steps and calls that completed after a failure, because they may have undone earlier work."""
         peers = set()
-        # By the scope that got the error. What begins elsewhere meanwhile is another branch's work.
+        # For each parent record, the index of the first operation that began after the error reached that
+        # parent. Operations that began under other parents in the meantime belong to other branches.
         firsts: defaultdict[int | None, int] = defaultdict(lambda: len(self._begun))
         for failure in blamed:
             record = self._records.get(failure.scope.key)
             peers.add(_peer_of(record))
             if failure.ended_at is not None:
                 firsts[record.get("parent")] = min(firsts[record.get("parent")], failure.ended_at)
+
         for place, record in enumerate(map(self._records.get, self._begun)):
             acts = record.get("status") == "completed" and record["kind"] in ("step", "call")
             if acts and place >= firsts[record.get("parent")] and _peer_of(record) not in peers:
@@ -102,7 +122,9 @@ class Failures:
             marks[key] = next(begun for begun in later if begun.startswith(f"{key}/"))
 
     def _record_marks(self, moved: set[str]) -> None:
-        """Marks that have moved back are in no operation's record, so the handler's own has them."""
+        """Stores the marks that moved back in the handler's own record, because no operation's record has
+        them.
+        """
         if len(self._records) > 0:
             earlier = self._records.get(ROOT).get("marks", {}).get("scopes", {})
             # A completed step never runs again, and its marks would make this record grow with every retry.

@@ -1,4 +1,4 @@
-"""What the server and a worker send each other about one attempt."""
+"""The types of the messages that the server and a worker exchange about one attempt at a task."""
 
 from __future__ import annotations
 

@@ -1,7 +1,8 @@
-"""The events that an attempt has read, and which operation takes which. It does no I/O.
+"""Assigns the events that an attempt has read to the `receive` operations that wait for them. This module
+does no I/O.
 
-The waiting operations of one name stand in a line, and the nth of them gets the nth event that no record has taken.
-An operation whose timeout ended before that event was stored leaves it to the next.
+The operations that wait for one event name form a queue, and the nth operation gets the nth unconsumed event.
+If an operation's timeout ended before that event was stored, the event goes to the next operation.
 """
 
 import asyncio
@@ -17,30 +18,31 @@ from .scope import Scope
 
 @dataclass
 class Inbox:
-    """The events of one name."""
+    """The events with one name, and the operations that wait for them."""
 
     receivers: list[Scope] = field(default_factory=list)
-    # The ends of their timeouts.
+    # The time at which each receiver's timeout ends.
     timeouts: dict[Scope, int] = field(default_factory=dict)
-    # Those that are read and not taken, by their numbers.
+    # The events that have been read but not consumed, sorted by number.
     events: list[TaskEvent] = field(default_factory=list)
-    # The highest number that was read, and the highest that a record has taken.
+    # The highest event number that has been read, and the highest that a record has consumed.
     read_to: int = 0
     taken_to: int = 0
     given_back: set[int] = field(default_factory=set)
-    # Whether the server had no further event, and has announced none since.
+    # Whether the last read returned all events, and the server has not announced a new one since.
     is_current: bool = False
     reading: asyncio.Lock = field(default_factory=asyncio.Lock)
 
     def event_for(self, scope: Scope) -> TaskEvent | None:
-        """The next event at an operation's place in the line, even if it came too late for that operation."""
+        """Returns the event at a receiver's position in the queue, even if the event came after its timeout."""
         place = 0
         for receiver in self.receivers:
             if place == len(self.events):
                 break
             if receiver is scope:
                 return self.events[place]
-            place += self.is_in_time(self.events[place], receiver)
+            if self.is_in_time(self.events[place], receiver):
+                place += 1
         return None
 
     def is_in_time(self, event: TaskEvent, scope: Scope) -> bool:
@@ -58,7 +60,7 @@ class Inbox:
 class Inboxes:
     def __init__(self) -> None:
         self.by_name: defaultdict[str, Inbox] = defaultdict(Inbox)
-        # The events that operations have taken, and that their callers have not got yet.
+        # The events that operations have consumed but not yet returned to their callers.
         self.held: dict[Scope, TaskEvent] = {}
 
     def restore(self, records: Records) -> None:
@@ -68,19 +70,25 @@ class Inboxes:
                 inbox.taken_to = max(inbox.taken_to, record["event"])
 
     def known_number(self, name: str) -> int:
-        """The server wakes a task at once that is parked for a name with a later event."""
+        """Returns the event number to park the task with. The server wakes the task at once if it has a later
+        event.
+        """
         inbox = self.by_name[name]
         return 0 if inbox.events else max(inbox.read_to, inbox.taken_to)
 
     def note_news(self, name: str | None = None) -> list[Scope]:
-        """An event of this name may have come, or one of any. Returns the operations to wake."""
+        """Handles a possible new event with this name, or with any name if None. Returns the operations to
+        wake.
+        """
         inboxes = [inbox for own, inbox in self.by_name.items() if name in (None, own)]
         for inbox in inboxes:
             inbox.is_current = False
         return [scope for inbox in inboxes for scope in inbox.receivers]
 
     def withdraw(self, scope: Scope, records: Records) -> list[Scope]:
-        """Ends an operation's wait, and gives back an event that its caller will not get. Returns those to wake."""
+        """Ends an operation's wait, and puts back an event that it will not return. Returns the operations to
+        wake.
+        """
         inbox = self.by_name[scope.operation.label]
         inbox.leave(scope)
         if event := self.held.pop(scope, None):
@@ -88,9 +96,11 @@ class Inboxes:
         return inbox.receivers
 
     def withdraw_inside(self, key: str, records: Records) -> list[Scope]:
-        """Gives back the events that a race's losers have taken, unless an operation has followed on them.
+        """Puts back the events that a race's losing branches consumed, unless a later operation began in that
+        branch.
 
-        It goes by the records, since a replay may have its winner before a loser runs. Returns the operations to wake.
+        This uses the records, because a replay may know the winner before any losing branch runs. Returns the
+        operations to wake.
         """
         woken: list[Scope] = []
         for loser in filter(is_open, records.inside(key)):
@@ -106,7 +116,8 @@ class Inboxes:
     def _give_back(self, key: str, event: TaskEvent, records: Records) -> None:
         inbox = self.by_name[event["name"]]
         inbox.add(event)
-        # The server leaves out only what is taken, so it may list this event again once that is stored.
+        # The server omits only consumed events, so it may list this event again once the withdrawal is
+        # stored.
         inbox.given_back.add(event["number"])
         if "event" in records.get(key):
             records.put(key, {"status": "withdrawn", "event": None, "result": None, "order": None})

@@ -1,4 +1,4 @@
-"""The unsent lines of a handler's log. It does no I/O."""
+"""Buffers the log lines that a handler has written until they are sent. This module does no I/O."""
 
 from collections import Counter, deque
 
@@ -6,10 +6,10 @@ from .._shared.values import digest
 from .frames import LogLine
 from .scope import Scope
 
-# The server keeps no more.
+# The server stores at most this many lines for a task, and this many characters of a line.
 _LINES_MAX = 1_000
 _MESSAGE_CHARS_MAX = 4_000
-# A request has room for this much beside its records.
+# The amount of log text that fits into one request together with the step records.
 _TAKEN_CHARS_MAX = 100_000
 
 
@@ -23,24 +23,34 @@ class Logs:
         return not self._unsent
 
     def add(self, scope: Scope, level: str, text: str, now: int) -> None:
-        """A line's id is its text and its place in the handler, so the server drops what a replay writes again."""
+        """Buffers a line.
+
+        The line's id is derived from its text and its position in the handler, so that the server can drop
+        the line when a replay writes it again.
+        """
         if scope.is_replaying:
             return
+
         message = text[:_MESSAGE_CHARS_MAX].encode(errors="replace").decode()
         place = digest([scope.key, scope.tries, scope.last_order, level, message])
         occurrence = self._occurrences[place] + 1
         if len(self._occurrences) >= _LINES_MAX:
             self._occurrences.clear()
+
         self._occurrences[place] = occurrence
         line: LogLine = {"id": f"{place}-{occurrence}", "at_ms": now, "level": level, "message": message}
         if scope.parent:
-            line["key"], line["step"] = scope.key, scope.operation.label
+            line["key"] = scope.key
+            line["step"] = scope.operation.label
         self._unsent.append(line)
 
     def take(self) -> list[LogLine]:
-        """The oldest lines."""
+        """Removes and returns the oldest lines, as many as fit into one request."""
         taken: list[LogLine] = []
         chars = 0
-        while self._unsent and (chars := chars + len(self._unsent[0]["message"])) <= _TAKEN_CHARS_MAX:
+        while self._unsent:
+            chars += len(self._unsent[0]["message"])
+            if chars > _TAKEN_CHARS_MAX:
+                break
             taken.append(self._unsent.popleft())
         return taken

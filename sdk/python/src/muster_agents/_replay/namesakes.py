@@ -1,7 +1,9 @@
-"""Decides which record belongs to which of the operations that share a name within a scope. It does no I/O.
+"""Matches operations that have the same name and the same parent to their step records. This module does no
+I/O.
 
-While they begin in a fixed order, the nth gets the nth record, whatever its arguments are. Once the order is known to
-vary, an operation gets the record with its own arguments, or a new one.
+As long as the operations begin in a fixed order, the nth operation gets the nth record, whatever its
+arguments are. Once the order is known to vary, an operation gets the record with the same digest (the hash of
+its arguments), or a new record. "Matching" in docs/replay-contract.md has the rules.
 """
 
 import math
@@ -13,28 +15,34 @@ from .._shared.errors import ReplayDiverged
 from .records import Record, RecordState, state_of
 
 PARTIAL = "?"
-"""Begins the digest of arguments that do not tell all: there are none, or some cannot be compared."""
+"""The prefix of a digest that does not identify a step, because it has no arguments or some cannot be compared."""
 
 
 class Namesakes:
+    """Assigns the record keys for one name. `stem` is the part of those keys before the `#`."""
+
     def __init__(self, stem: str, recorded: list[Record]) -> None:
         self._stem = stem
-        # Whether one began, after other work, while another was open. That order need not come again.
+        # Whether an operation began at an unpredictable point while another was open, so a replay may swap
+        # them.
         self._is_unordered = any(state_of(record).get("unordered") for record in recorded)
-        # Whether one has found its arguments at another place.
+        # Whether an operation has matched a record at another position by its digest.
         self._is_reordered = False
-        # Whether one has taken its place's record in spite of other arguments.
+        # Whether an operation has matched the record at its position although the digests differ.
         self._is_numbered = False
-        # The digests of the records that were taken in either of these ways. None may come again.
+        # The digests of the records that were matched by one of those two guesses. If a later operation has
+        # such a digest, the guess may have been wrong, and the task fails.
         self._overruled: set[str] = set()
-        # Whether each began right after another operation, and while no namesake was open.
+        # Whether every operation so far began at a fixed point, and while no other one with this name was
+        # open.
         self._is_sequential = True
-        # The name of an effect that has found no record, and so was paid or sent in this attempt.
+        # The name of a charge or message that matched no record, and was therefore made in this attempt.
         self._new_effect = ""
-        # Whether one of the records began before the one before it had ended.
+        # Whether any recorded operation began before the previous one had ended.
         self._has_overlapped = any(
-            b.get("began", 0) < a.get("order", math.inf) for a, b in pairwise(recorded)
+            later.get("began", 0) < earlier.get("order", math.inf) for earlier, later in pairwise(recorded)
         )
+
         self._recorded = {record["key"]: record for record in recorded}
         self._by_digest: dict[str, deque[Record]] = {}
         self._taken: set[str] = set()
@@ -42,6 +50,7 @@ class Namesakes:
         self._count = 0
         self._open = 0
         self._highest = 0
+
         for record in recorded:
             number = record["key"][len(stem) + 1 :]
             self._highest = max(self._highest, int(number) if number.isdecimal() else 0)
@@ -50,11 +59,16 @@ class Namesakes:
 
     @property
     def is_decided(self) -> bool:
-        """Whether an operation whose arguments differ from its place's record can be given a key without waiting."""
+        """Whether an operation whose digest differs from the record at its position can be matched without
+        waiting.
+        """
         return self._is_unordered or self._is_reordered or self._is_numbered
 
     def begin(self, is_anchored: bool, digest: str | None = None) -> int:
-        """Returns the operation's place. `is_anchored`: it begins right after another has begun or ended."""
+        """Counts a new operation and returns its position, starting at 1.
+
+        `is_anchored` is true if the operation begins right after another operation began or ended.
+        """
         self._is_unordered |= self._open > 0 and not is_anchored
         self._is_sequential &= self._open == 0 and is_anchored
         self._open += 1
@@ -67,22 +81,34 @@ class Namesakes:
         self._open -= 1
 
     def state(self, digest: str) -> RecordState:
-        """What a replay has to know of the operations so far."""
-        state: RecordState = {"unordered": True} if self._is_unordered else {}
-        return {**state, "repeated": True} if self._calls[digest] > 1 else state
+        """Returns the flags that a replay needs in order to match a record with this digest."""
+        state: RecordState = {}
+        if self._is_unordered:
+            state["unordered"] = True
+        if self._calls[digest] > 1:
+            state["repeated"] = True
+        return state
 
     def key_by_place(self, place: int) -> str:
         key = f"{self._stem}#{place}"
         return self._new_key(place) if key in self._taken else self._take(key)
 
     def key_by_digest_or_place(self, place: int, digest: str) -> str:
-        """For sleeps, whose durations are often computed from the clock. So they tell apart only those that overlap."""
+        """Returns the key for a sleep, whose digest is its duration.
+
+        Durations are often computed from the current time, so they are only compared if the recorded sleeps
+        overlapped.
+        """
         is_by_place = not self._has_overlapped or self._at_place(place).get("digest") == digest
         match: Record = {} if is_by_place else self._match(digest)
         return self._take(match["key"]) if match else self.key_by_place(place)
 
     def key_of_variant(self, place: int, variant: str) -> str:
-        """For calls that may differ in what their name lacks. An older library's records go by their place."""
+        """Returns the key for a call. `variant` is a hash of the options that are not part of the call's
+        name.
+
+        Older releases recorded no variant, so their records are matched by position.
+        """
         own = self._at_place(place)
         if own and state_of(own).get("variant", variant) == variant:
             return self._take(own["key"])
@@ -92,9 +118,13 @@ class Namesakes:
         return self._new_key(place)
 
     def key_of_step(self, place: int, digest: str, name: str, has_waited: bool) -> str:
-        """Empty if that depends on whether others begin meanwhile. Once the caller has waited, it says so."""
+        """Returns the key for a step, or an empty string if the match depends on which other steps begin
+        soon.
+
+        After an empty string, the caller waits for those steps and calls again with `has_waited`.
+        """
         own = self._at_place(place)
-        # A checkpoint has no digests.
+        # Records that were converted from a checkpoint have no digest.
         if own and "digest" not in own:
             return self._take(own["key"])
         if digest in self._overruled:
@@ -103,42 +133,53 @@ class Namesakes:
             return self._key_in_any_order(place, digest, name)
         if own.get("digest") == digest:
             return self._take(own["key"])
+
         match = self._match(digest)
         if match and not state_of(match).get("repeated"):
             self._is_reordered = True
             self._overruled.add(digest)
             return self._take(match["key"])
+
         if not own or self._is_reordered:
             return self._new_key(place)
         if not has_waited and not self._is_numbered:
             return ""
+
         self._is_numbered = True
         if own["digest"] not in self._calls:
             self._overruled.add(own["digest"])
         return self._take(own["key"])
 
     def key_of_effect(self, place: int, digest: str, name: str, has_waited: bool) -> str:
-        """Like `key_of_step`, for a charge or a message. Equal ones may take each other's records."""
+        """Like `key_of_step`, for a charge or a message. Those with equal arguments may swap their records."""
         own = self._at_place(place)
-        if match := own if own.get("digest") == digest else self._match(digest):
+        match = own if own.get("digest") == digest else self._match(digest)
+        if match:
             self._is_reordered |= match is not own
             return self._take(match["key"])
-        # In sequential code, a match at another place was an accident, and has left another record over.
+
+        # In sequential code, an earlier match at another position was a coincidence, and has left a record
+        # unused.
         if self._is_sequential and f"{self._stem}#{place}" in self._taken:
             own = next(self._untaken(), own)
+
         if own and not self._is_unordered and (self._is_sequential or not self._is_reordered):
             if not has_waited and not self.is_decided:
                 return ""
             self._is_numbered = True
             self._overruled.add(own["digest"])
             return self._take(own["key"])
+
         if digest in self._overruled:
             raise _repeated(name, "would repeat")
         self._new_effect = name
         return self._new_key(place)
 
     def check_effects(self) -> None:
-        """A new effect beside a completed one that nothing has claimed may be the same one with other arguments."""
+        """Fails if a new charge or message was made while a completed record is unused.
+
+        The new one may be a repetition of the recorded one with different arguments.
+        """
         if self._new_effect and any(record["status"] == "completed" for record in self._untaken()):
             raise _repeated(self._new_effect, "may have repeated")
 
@@ -159,7 +200,7 @@ class Namesakes:
         return {} if key in self._taken else self._recorded.get(key, {})
 
     def _match(self, digest: str) -> Record:
-        """The first record with this digest that is not taken."""
+        """Returns the first unused record with this digest, or an empty record."""
         alike = self._by_digest.get(digest)
         while alike and alike[0]["key"] in self._taken:
             alike.popleft()

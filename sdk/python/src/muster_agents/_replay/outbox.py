@@ -1,4 +1,7 @@
-"""The unsent chunks and records of one attempt. One request is in flight, so sending it again cannot reorder them."""
+"""Queues the output chunks and step records of one attempt until they are sent.
+
+Only one request is in flight at a time, so a repeated request cannot change the order.
+"""
 
 from collections import deque
 from collections.abc import Mapping, MutableSequence, Sequence
@@ -10,10 +13,11 @@ from .._shared.values import encode
 from .frames import Action, FrameFields, LogLine
 from .records import Record
 
-# At most 64 KiB as UTF-8, which is the server's limit for a chunk.
+# This many characters are at most 64 KiB in UTF-8, which is the server's limit for a chunk.
 _CHUNK_CHARS = 16 * 1024
 _UNSENT_SIZE_MAX = 1024 * 1024
-# Commits are joined up to this size, which leaves room for a result of any size in one request.
+# Commits are merged only up to this size, so that the largest possible result still fits into the same
+# request.
 _JOINED_SIZE_MAX = 64 * 1024
 _TEXT_FIELDS = {"text": "text", "reasoning": "text", "tool_call": "arguments"}
 
@@ -24,7 +28,7 @@ def _size(part: Mapping[str, Any]) -> int:
 
 
 def append(parts: MutableSequence[Any], part: Mapping[str, Any]) -> None:
-    """Adds a part to a list. It joins the last, if readers would fold the two into one anyway."""
+    """Appends a part, or merges it into the last part if readers would combine the two anyway."""
     name = _TEXT_FIELDS.get(part["type"])
     last = parts[-1] if parts else None
     if name and isinstance(last, dict) and not last.get("done") and {**last, name: ""} == {**part, name: ""}:
@@ -44,7 +48,9 @@ def _chunk_of(part: Part) -> FrameFields:
 
 @dataclass(eq=False)
 class _Commit:
-    # Whether it goes with a `step` part, which makes all output before it final.
+    """A set of step records and log lines that are sent in one request."""
+
+    # Whether the commit is sent with a `step` part, which makes all earlier output permanent.
     is_step: bool
     records: list[Record] = field(default_factory=list)
     logs: list[LogLine] = field(default_factory=list)
@@ -52,7 +58,8 @@ class _Commit:
     charged: str | None = None
     size: int = 0
     number: int = 0
-    # A commit that has joined a later one stands in the queue twice, and is sent at its last place.
+    # How many times the commit is in the queue. Each merge appends it again, and it is sent at its last
+    # position.
     places: int = 0
 
 
@@ -69,7 +76,7 @@ class Outbox:
 
     @property
     def backlog(self) -> int:
-        """The chunks and commits that the server has not acknowledged."""
+        """The number of chunks and commits that the server has not acknowledged."""
         return len(self._unsent) + (self._in_flight is not None)
 
     @property
@@ -93,25 +100,34 @@ class Outbox:
     def add_commit(
         self, is_step: bool, records: list[Record], logs: Sequence[LogLine] = (), charged: str | None = None
     ) -> int:
-        """Returns its number. It takes over an unsent one of its kind, so that parallel branches share a request."""
+        """Queues a commit and returns its number.
+
+        The commit is merged with an unsent one of the same kind, so that parallel branches share a request.
+        """
         commit = self._last_commit
         if not (commit and commit.places and commit.is_step == is_step and commit.size < _JOINED_SIZE_MAX):
-            commit = self._last_commit = _Commit(is_step)
+            commit = _Commit(is_step)
+            self._last_commit = commit
+
         commit.records += records
         commit.logs += logs
         commit.charged = charged or commit.charged
         commit.size += len(encode([records, logs]))
-        commit.number = self.added_commits = self.added_commits + 1
+        self.added_commits += 1
+        commit.number = self.added_commits
         commit.places += 1
         self._unsent.append(commit)
         return commit.number
 
     def take(self) -> tuple[Action, FrameFields]:
-        """The next action on the claim, and its fields."""
+        """Removes the next item from the queue, and returns the action and the fields of the request that
+        sends it.
+        """
         while isinstance(item := self._unsent.popleft(), _Commit):
             item.places -= 1
             if not item.places:
                 break
+
         self._in_flight = item
         if isinstance(item, _Commit):
             fields: FrameFields = {"records": item.records}

@@ -1,4 +1,8 @@
-"""A task's step records: those that came with the claim, and those that are still to be sent. It does no I/O."""
+"""A task's step records, both those that came with the claim and those that are still unsent.
+
+A step record stores the progress or the outcome of one operation, so that a replay can skip the operation.
+This module does no I/O.
+"""
 
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
@@ -11,7 +15,7 @@ ROOT = ""
 """The key of the handler's own scope."""
 
 STARTED = "/started:"
-"""Begins the key of the call that names a started child. No operation reaches it."""
+"""The key prefix of the record that stores the id of a child from `task.start`. No operation has such a key."""
 
 LANGUAGE = "Python"
 """Every record that is sent names this language, because a retry may keep any subset of the records."""
@@ -19,7 +23,7 @@ LANGUAGE = "Python"
 Kind = Literal[
     "step", "question", "approval", "call", "sleep", "message", "event", "race", "branch", "handler", ""
 ]
-"""The kind is empty for a scope that has no record of its own, such as the pull of a `map`."""
+"""The kind is empty for a scope that has no record of its own, such as the wait for the next results of a `map`."""
 
 
 class RecordState(TypedDict, total=False):
@@ -33,21 +37,21 @@ class RecordState(TypedDict, total=False):
     until: int  # The end of a sleep, a backoff or the wait for an event.
     at: int  # In a race: the time on its branch's clock at which the operation ended, or at which its backoff ends.
     failures: int  # The tries that count against a step's own retries.
-    exhausted: bool  # Those retries are used up.
+    exhausted: bool  # The step has no retries left.
     thrown: str  # The copy of a step's exception, as JSON text.
-    final: int  # How many items of a failed step's `output` a `step` part had made final.
+    final: int  # How many items of a failed step's `output` a `step` part had made permanent.
     output_omitted: bool  # The step's output was too large for its record.
     idempotency_key: str
     cancelled_after: float  # The seconds after which the operation was cancelled from outside.
     former_ids: list[str]  # The ids under which a question was withdrawn, which the server knows as answered.
     message: str  # The id of a steering message.
-    relayed: int  # The last chunk of a streamed child that is final in this task's stream.
-    relayed_text: tuple[int, str]  # The length and the digest of that child's text up to there.
-    restart: int  # The chunk at which that child took back parts that this task had already sent.
+    relayed: int  # The last chunk of a streamed child that is permanent in this task's stream.
+    relayed_text: tuple[int, str]  # The length and the digest of that child's text up to that chunk.
+    restart: int  # The chunk at which that child discarded parts that this task had already sent.
     variant: str  # The digest of a call's capability and agreement, if its key lacks them.
-    pull: int  # The pull of a `map` that yielded the child.
+    pull: int  # The number of the batch in which a `map` yielded the child's result.
     started: str  # The requests of the children that a graph's nodes started, as JSON text.
-    corrected: str  # The parts and the result that a graph's step has left to its next try, as JSON text.
+    corrected: str  # The parts and the result that a graph's step saved for its next try, as JSON text.
     text: str | None  # From a checkpoint: the child's end is in the stream, and this is its text.
 
 
@@ -74,7 +78,10 @@ class _RecordFields(TypedDict, total=False):
 
 
 class Record(_RecordFields, total=False):
-    """The server's `StepRecord`. It is never changed in place, since the outbox shares it. A missing one is empty."""
+    """The server's `StepRecord`. An empty dict stands for a missing record.
+
+    A record is never changed in place, because the outbox may refer to it.
+    """
 
     number: int
     revision: int
@@ -103,7 +110,7 @@ class RecordChanges(_RecordFields, total=False):
 
 
 def is_finished(record: Record) -> bool:
-    """A replay takes the outcome of such a record, instead of running its operation."""
+    """Returns whether a replay uses the recorded outcome instead of running the operation."""
     return record.get("status") in ("completed", "caught")
 
 
@@ -116,14 +123,17 @@ def state_of(record: Record | RecordChanges) -> RecordState:
 
 
 def stem_of(key: str) -> str:
-    """A key without its number, which operations of one name share."""
+    """Returns the key without its trailing number. Operations with the same name and parent share this
+    prefix.
+    """
     return key.rpartition("#")[0]
 
 
 class Records:
     def __init__(self, stored: Sequence[Record], marks: dict[str, str]) -> None:
-        """`stored` is in the order of the numbers."""
-        # By a scope's key, the operation before which the stream has all of that scope's output.
+        """`stored` must be sorted by record number."""
+        # The output marks. Each maps a scope's key to the key of the operation at which its permanent output
+        # ends.
         self.marks = dict(marks)
         self.last_order = 0
         self._by_key: dict[str, Record] = {}
@@ -132,11 +142,14 @@ class Records:
         self._pending: dict[str, Record] = {}
         self._revision: int = max((record["revision"] for record in stored), default=0)
         self._last_number = 0
-        # The keys of an older library's records. They never get a language, so that every replay recognises them.
+        # The keys of records from an older release. They never get a language, so every replay can recognise
+        # them.
         self.older_keys = {record["key"] for record in stored if "language" not in state_of(record)}
+
         keys: dict[int | None, str] = {record["number"]: record["key"] for record in stored}
         for record in stored:
             self._add(record, keys.get(record.get("parent"), ROOT))
+
         all_marks = [record["marks"] for record in stored if "marks" in record]
         for written in sorted(all_marks, key=lambda written: written["at"]):
             for scope, mark in written["scopes"].items():
@@ -159,18 +172,18 @@ class Records:
         return self._by_key.values()
 
     def inside(self, key: str) -> list[Record]:
-        """The records directly inside a scope."""
+        """Returns the records whose direct parent has this key."""
         return [self._by_key[inner] for inner in self._by_parent.get(key, ())]
 
     def with_stem(self, stem: str) -> list[Record]:
         return [self._by_key[key] for key in self._by_stem.get(stem, ())]
 
     def marks_of(self, scopes: Iterable[str] = ()) -> Marks:
-        """The present marks of these scopes, as a record carries them."""
+        """Returns the current output marks of these scopes, in the format of a record's `marks` field."""
         return {"at": self._revision + 1, "scopes": {scope: self.marks.get(scope) for scope in scopes}}
 
     def put(self, key: str, changes: RecordChanges, parent_key: str = ROOT) -> Record:
-        """Changes a record, or adds it inside one that exists. None removes a field. The next commit sends it."""
+        """Updates or adds a record, which the next commit sends. The parent must exist. None removes a field."""
         identity = self._by_key.get(key) or {
             "number": 0 if key == ROOT else self._last_number + 1,
             "key": key,
@@ -184,13 +197,15 @@ class Records:
         return record
 
     def take_pending(self) -> list[Record]:
-        pending, self._pending = self._pending, {}
-        return [
-            record
-            if key in self.older_keys
-            else {**record, "state": {**state_of(record), "language": LANGUAGE}}
-            for key, record in pending.items()
-        ]
+        """Returns the records that have changed since the last call, ready to be sent."""
+        records: list[Record] = []
+        for key, record in self._pending.items():
+            if key in self.older_keys:
+                records.append(record)
+            else:
+                records.append({**record, "state": {**state_of(record), "language": LANGUAGE}})
+        self._pending = {}
+        return records
 
     def _add(self, record: Record, parent_key: str) -> None:
         key = record["key"]

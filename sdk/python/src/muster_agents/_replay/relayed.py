@@ -1,4 +1,9 @@
-"""What a call with `stream` has read of its child's stream, as parts of the parent. It does no I/O."""
+"""Buffers the stream of a child task and converts it into parts of the parent's stream, for
+`task.call(stream=...)`.
+
+A child that restarts can discard the output after its last `step` part. This module tracks how much of the
+copied output is permanent. It does no I/O.
+"""
 
 from collections import deque
 from typing import cast
@@ -29,19 +34,19 @@ def _text_of(part: Part) -> str:
 
 class ChildStream:
     def __init__(self, child: str, state: RecordState) -> None:
-        # The parent's stream has the child's chunks up to this one for good.
+        # The sequence number of the child's last chunk that is permanently in the parent's stream.
         self.relayed = state.get("relayed", 0)
         self._relayed_text = state.get("relayed_text", (0, digest("")))
         self._taken_text = TextDigest()
-        # The last chunk that was read, and the last whose part was taken.
+        # The sequence numbers of the last chunk that was read, and of the last chunk that `take` returned.
         self.read_seq = 0
         self.taken_seq = 0
-        # The chunk at which the child took back parts that were already taken, or 0.
+        # The sequence number at which the child discarded parts that `take` had already returned, or 0.
         self.restart = 0
         self.has_ended = False
         self._child = child
         self._has_joined = False
-        # Chunks up to this one are only buffered, since a restart among them may take some back.
+        # Chunks up to this number are only buffered, because a restart among them may discard some of them.
         self._stored_seq = max(self.relayed, state.get("restart", 0))
         self._step_seq = 0
         self._buffer: deque[tuple[int, Part]] = deque()
@@ -56,9 +61,11 @@ class ChildStream:
         return bool(self._buffer) and self.is_current and not self.restart
 
     def take(self) -> tuple[int, Part]:
-        """Returns the next part with its seq. A `step` part says that the child cannot take back those before it."""
+        """Returns the next part and its sequence number. A `step` part means that the earlier parts are
+        permanent.
+        """
         seq, part = self._buffer.popleft()
-        # A backlog needs only one commit.
+        # Only the last buffered `step` part is returned, because one commit is enough for a backlog.
         while part["type"] == "step" and seq < self._step_seq:
             seq, part = self._buffer.popleft()
         self.taken_seq = seq
@@ -66,21 +73,27 @@ class ChildStream:
         return seq, part
 
     def make_final(self) -> None:
-        """Notes that the parent commits the parts that were taken."""
-        self.relayed, self._relayed_text = self.taken_seq, self._taken_text.current()
+        """Marks the parts that `take` has returned as permanent, because the parent is about to commit them."""
+        self.relayed = self.taken_seq
+        self._relayed_text = self._taken_text.current()
 
     @property
     def state(self) -> RecordState:
         return {"relayed": self.relayed, "relayed_text": self._relayed_text, "restart": self.restart}
 
     def finish_from(self, history: Turn) -> None:
-        """Replaces an expired stream by the child's history, if that continues the text which is already final."""
-        parts, (left, expected) = history["parts"], self._relayed_text
+        """Continues from the child's history after its stream has expired.
+
+        Fails unless the history starts with the text that is already permanent in the parent's stream.
+        """
+        parts = history["parts"]
+        (left, expected) = self._relayed_text
         text = "".join(map(_text_of, parts))
-        # If the server has not kept the parts, the history has only the output, with the seq 0.
+        # If the server did not retain the parts, the history has only the output, with the sequence number 0.
         has_answer = history["status"] == "completed" and (text or any(part.get("seq") for part in parts))
         if not has_answer or self.taken_seq or digest(text[:left]) != expected:
             raise self._error("has expired", "stream_expired")
+
         final: list[Part] = []
         rest: list[Part] = []
         for part in parts:
@@ -90,23 +103,26 @@ class ChildStream:
                 left = max(0, left - len(own))
                 continue
             is_final = 0 < part.get("seq", 0) <= self.relayed
-            final += [part] if is_final else []
-            # A task's part may have changed its status since, and replaces the earlier one.
-            rest += [part] if not is_final or part["type"] == "task" else []
-        self._buffer = deque(
-            (seq, relayed)
-            for seq, group in enumerate([final, rest], self.relayed)
-            for part in group
-            if (relayed := _as_parents(self._child, part))
-        )
+            if is_final:
+                final.append(part)
+            # The status in a `task` part may have changed, so the part is sent again to replace the earlier one.
+            if not is_final or part["type"] == "task":
+                rest.append(part)
+
+        self._buffer = deque()
+        for seq, group in enumerate([final, rest], self.relayed):
+            for part in group:
+                if relayed := _as_parents(self._child, part):
+                    self._buffer.append((seq, relayed))
         self.has_ended = True
 
     def add(self, name: str, event: StreamEvent) -> None:
-        """Takes a server-sent event. Raises an error rather than leave a gap."""
+        """Handles one server-sent event of the child's stream. Fails if a chunk is missing."""
         if name == "stream.joined":
             if event["truncated"]:
                 raise self._error("has expired", "stream_expired")
-            self._has_joined, self._stored_seq = True, max(self._stored_seq, event["seq"])
+            self._has_joined = True
+            self._stored_seq = max(self._stored_seq, event["seq"])
         elif name == "stream.chunk":
             self._add_chunk(event)
         elif name == "stream.restart":
@@ -122,7 +138,8 @@ class ChildStream:
     def _add_chunk(self, chunk: StreamEvent) -> None:
         if chunk["seq"] != self.read_seq + 1:
             raise self._error("has lost chunks", "chunks_lost")
-        self.read_seq, part = chunk["seq"], part_of_chunk(chunk)
+        self.read_seq = chunk["seq"]
+        part = part_of_chunk(chunk)
         if part["type"] == "step":
             self._step_seq = self.read_seq
             self._buffer.append((self.read_seq, part))

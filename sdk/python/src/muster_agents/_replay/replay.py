@@ -1,16 +1,19 @@
-"""Decides what an operation gets in a replay, and which output is sent, held or dropped. It does no I/O.
+"""Matches operations to their records, and decides which output is sent, buffered or dropped. This module does no I/O.
 
-Take this handler, whose worker is lost after "Done":
+Suppose that the worker of this handler crashes after writing "Done":
 
     write("Hi. ");  step("a", lambda: write("A"));  write("Done");  step("b", …)
 
     attempt 1   sends "Hi. ", "A", then a `step` part with the record of /step:a#1, then "Done".
     attempt 2   drops "Hi. ", gets the result of /step:a#1 without running it, sends "Done", and runs /step:b#1.
 
-The handler and its operations are a tree of *scopes*, and each operation's *key* names its record. A `step` part makes
-all output before it final, and a new attempt's first chunk takes back the rest: here the first "Done". A scope's *mark*
-is the operation at which its final output ends: here /step:a#1. Until a replay has entered that, it drops what the
-scope writes. Parallel steps hold their output until they end, and end in the same *order* in every attempt.
+The handler and its operations form a tree of *scopes*, and each operation has a *key* that identifies its record.
+To *commit* is to send records together with a `step` part, which makes all earlier output permanent. The first
+chunk of a new attempt discards the output that is not permanent, here the first "Done".
+
+A scope's *mark* is the operation at which its permanent output ends, here /step:a#1. A replay drops what the scope
+writes until it reaches that operation. Parallel steps buffer their output until they end, and they end in the same
+*order* in every attempt.
 """
 
 import heapq
@@ -62,30 +65,36 @@ class Replay:
         self.failures = Failures(self.records)
         self.root = Scope(None, Operation(ROOT))
         self.root.is_replaying = ROOT in self.records.marks
-        # The open operations that neither wait nor contain others, and those that wait.
+
+        # The open operations that are neither waiting nor have open operations inside them.
         self.working: set[Scope] = set()
         self._waiting: dict[Scope, Wait] = {}
         # A scope for each listener that waits for a steering message.
         self.listening: list[Scope] = []
-        # The open operations in races.
+        # The open operations that are inside races.
         self.contending: dict[Contender, Scope] = {}
         self._attempt = attempt
-        # A heap of the open operations that have their order. An item whose scope has another order is stale.
+        # A heap of the open operations whose end order is known. An entry is stale if its scope's order has
+        # changed.
         self._ending: list[tuple[int, int, Scope]] = []
         self._ties = itertools.count()
         self._reached: set[str] = set()
-        # From a checkpoint. They are sent before the first new record.
+        # The records that were converted from a checkpoint. They are sent before the first new record.
         self._imported = import_entries(self.records, saved.get("entries", {}), max(attempt - 1, 1), now())
+
         # The scope whose output follows the stream's last `step` part.
         self._writer = self.root
-        # Since that part: whether a step has failed, and the records whose output was sent.
+        # Whether a step has failed since the last `step` part.
         self._has_failed = False
+        # The keys of the records whose output was sent after the last `step` part. The dict is an ordered set.
         self._unfinished_records: dict[str, None] = {}
 
     # Operations
 
     def enter(self, parent: Scope, operation: Operation, is_anchored: bool = True) -> Scope:
-        """A step gets its key from `recognise`, and any other operation at once."""
+        """Opens a scope for an operation. A step gets its key later, from `recognise`. Others get theirs at
+        once.
+        """
         scope = Scope(parent, operation)
         scope.among = self._namesakes(parent, operation)
         scope.place = scope.among.begin(is_anchored, operation.recognition and operation.digest)
@@ -99,10 +108,15 @@ class Replay:
         return scope
 
     def recognise(self, scope: Scope, has_waited: bool) -> bool:
-        """Gives a scope its key. Returns False if that depends on whether its namesakes begin meanwhile."""
-        among, operation, parent = scope.among, scope.operation, scope.parent
+        """Assigns the scope's record key. Returns False if the key depends on which same-named steps begin
+        soon.
+        """
+        among = scope.among
+        operation = scope.operation
+        parent = scope.parent
         if not among or not parent or scope.key:
             return True
+
         if operation.recognition == "step":
             key_of = among.key_of_effect if operation.is_effect else among.key_of_step
             scope.key = key_of(scope.place, operation.digest or "", operation.label, has_waited)
@@ -113,28 +127,32 @@ class Replay:
             scope.state["variant"] = operation.variant
         else:
             scope.key = among.key_by_place(scope.place)
+
         if not scope.key:
             return False
+
         parent.is_replaying &= self.records.marks.get(parent.key) != scope.key
         scope.is_replaying = scope.key in self.records.marks
         self.failures.note_beginning(scope)
         if record := self.reach(scope.key):
             self._restore(scope, record)
+
         if scope.is_open:
             scope.contender = join(
                 parent.contender, operation.kind or "call", scope.key, self.records, self.now()
             )
+
         if scope.contender:
             self.contending[scope.contender] = scope
         return True
 
     def next_key(self, parent: Scope, name: str) -> str:
-        """A key for what is no single operation, such as a loop over messages."""
+        """Returns a new key for something that is not a single operation, such as a loop over messages."""
         namesakes = self._namesakes(parent, Operation(name))
         return namesakes.key_by_place(namesakes.begin(is_anchored=True))
 
     def reach(self, key: str) -> Record:
-        """Notes that the replay has not passed a record over."""
+        """Returns a record, and remembers that the replay did not skip it."""
         self._reached.add(key)
         return self.records.get(key)
 
@@ -142,7 +160,9 @@ class Replay:
         return key in self._reached
 
     def nearest_open(self, scope: Scope | None) -> Scope:
-        """Work that a step has begun may outlive the step."""
+        """Returns the scope or its nearest open ancestor, because work that a step started may outlive the
+        step.
+        """
         while scope and not scope.is_open:
             scope = scope.parent
         return scope or self.root
@@ -160,7 +180,7 @@ class Replay:
 
     @property
     def is_waiting(self) -> bool:
-        """Whether the handler has operations, and all of them wait."""
+        """Whether the handler has open operations and all of them are waiting."""
         return not self.working and bool(self._waiting)
 
     @property
@@ -174,10 +194,17 @@ class Replay:
 
     @property
     def next_to_leave(self) -> Scope | None:
-        """Operations end in the same order in every attempt, so that those after them begin in the same order."""
-        while self._ending and self._ending[0][0] != self._ending[0][2].order:
+        """The open operation that must end next.
+
+        Operations end in the same order in every attempt, so that the operations after them begin in the same
+        order.
+        """
+        while self._ending:
+            order, _, scope = self._ending[0]
+            if order == scope.order:
+                return scope
             heapq.heappop(self._ending)
-        return self._ending[0][2] if self._ending else None
+        return None
 
     def may_leave(self, scope: Scope) -> bool:
         return scope.order is None or scope is self.next_to_leave
@@ -186,29 +213,37 @@ class Replay:
         parent = scope.parent
         if not parent or not scope.among or not scope.is_open:
             return
+
         parent.open.remove(scope)
         parent.last_order = scope.order or parent.last_order
         scope.order = None
         self.working.discard(scope)
         self._waiting.pop(scope, None)
         scope.among.end()
+
         if scope.contender:
             del self.contending[scope.contender]
             scope.contender.leave(self.now())
         elif scope.stored_end is not None:
             for contender in self.contending:
                 contender.note_outside_end(scope.stored_end, self.now())
+
         if parent.is_open:
             if not parent.open and not parent.wait:
                 self.working.add(parent)
             _extend(parent.final, scope.final)
             _extend(parent.unfinished, scope.unfinished)
-        scope.final, scope.unfinished, scope.held = [], [], []
+
+        scope.final = []
+        scope.unfinished = []
+        scope.held = []
         self.failures.note_end(scope)
         self._writer = self.nearest_open(self._writer)
 
     def abort(self, scope: Scope) -> list[Scope]:
-        """Ends an operation with all that it contains, and returns those. Their records stay as they are."""
+        """Closes an operation and everything inside it, and returns the closed scopes. Their records do not
+        change.
+        """
         inner = self.abandon_try(scope)
         scope.is_aborted = True
         self.leave(scope)
@@ -220,20 +255,26 @@ class Replay:
         return [aborted for inner in list(scope.open) for aborted in self.abort(inner)]
 
     def restart(self, scope: Scope, error: BaseException) -> bool:
-        """Prepares a failed step for its next try. Returns whether the stream has output of the failed one."""
+        """Resets a failed step for its next try. Returns whether the stream contains output of the failed
+        try.
+        """
         has_unfinished = bool(scope.unfinished)
         self.failures.prepare_retry(error, scope)
         self._has_failed |= has_unfinished
         self._stop_writing(scope)
         scope.namesakes.clear()
-        scope.final, scope.unfinished, scope.held = [], [], []
-        scope.is_replaying, scope.has_dropped, scope.last_order = scope.key in self.records.marks, False, 0
+        scope.final = []
+        scope.unfinished = []
+        scope.held = []
+        scope.is_replaying = scope.key in self.records.marks
+        scope.has_dropped = False
+        scope.last_order = 0
         return has_unfinished
 
     # Output
 
     def may_send(self, scope: Scope) -> bool:
-        """Whether a scope's output goes to the stream at once, instead of being held until the scope ends."""
+        """Returns whether a scope's output is sent at once, instead of being buffered until the scope ends."""
         return self._writer is scope or all(len(outer.open) <= 1 and not outer.held for outer in scope.path)
 
     def write(self, scope: Scope, part: Part) -> None:
@@ -256,7 +297,9 @@ class Replay:
             append(scope.held, part)
 
     def restore_output(self, scope: Scope, record: Record) -> bool:
-        """Gives a scope the output of its finished record. Returns whether it is to be committed to this stream."""
+        """Restores a scope's output from its finished record. Returns whether that output still has to be
+        committed.
+        """
         output = record.get("output", [])
         final = state_of(record).get("final", 0) if record["attempt"] else 0
         scope.final = list(output) if "marks" in record else output[:final]
@@ -265,6 +308,7 @@ class Replay:
         if record["status"] == "completed":
             scope.held = list(output)
             return True
+
         scope.is_replaying = False
         for part in output[final:]:
             self.write(scope, part)
@@ -272,14 +316,17 @@ class Replay:
         return False
 
     def take_message(self, scope: Scope, key: str, id: str, text: str, at: int | None = None) -> None:
-        """Taking a message ends no step, since a listener takes messages in the middle of other output."""
+        """Records that the handler consumed a steering message.
+
+        This does not commit, because a listener can consume a message in the middle of other output.
+        """
         output: list[Part] = [{"type": "message", "id": id, "text": text}]
         own: RecordChanges = {"kind": "message", "name": "", "status": "completed", "ended_ms": self.now()}
         state: RecordState = {"message": id} if at is None else {"message": id, "at": at}
         self.show_message(self.put(scope, key, {**own, "output": output, "result": text, "state": state}))
 
     def show_message(self, record: Record) -> None:
-        """Sends a message's part, unless the stream has it for good."""
+        """Sends the part for a steering message, unless the stream already has it."""
         if "marks" not in record and record["key"] not in self._unfinished_records:
             for part in record.get("output", []):
                 self.outbox.add(part)
@@ -290,11 +337,10 @@ class Replay:
     def record(self, scope: Scope, changes: RecordChanges) -> Record:
         """Changes a scope's record, which is sent with the next commit."""
         operation = scope.operation
-        known: RecordState = (
-            scope.among.state(operation.digest or "")
-            if scope.among and operation.recognition == "step"
-            else {}
-        )
+        known: RecordState = {}
+        if scope.among and operation.recognition == "step":
+            known = scope.among.state(operation.digest or "")
+
         own: RecordChanges = {
             "kind": operation.kind,
             "name": operation.label,
@@ -307,6 +353,7 @@ class Replay:
             "ended_ms": None,
             "order": None,
         }
+
         state: RecordState = {**scope.state, **known, **state_of(changes)}
         scope.is_recorded = True
         fields: RecordChanges = {
@@ -320,30 +367,30 @@ class Replay:
         return self.put(scope.parent or self.root, scope.key, fields)
 
     def put(self, parent: Scope, key: str, changes: RecordChanges) -> Record:
-        """Changes any record directly inside a scope. The steps around it are recorded too, for a replay to know."""
+        """Changes a record directly inside `parent`. The enclosing steps are recorded too, so a replay can find it."""
         if parent.parent and not parent.is_recorded:
             self.record(parent, {"status": "running"})
-        times: RecordChanges = (
-            {}
-            if self.records.get(key)
-            else {"tries": 1, "started_ms": self.now(), "began": self.records.last_order}
-        )
+
+        times: RecordChanges = {}
+        if not self.records.get(key):
+            times = {"tries": 1, "started_ms": self.now(), "began": self.records.last_order}
         return self.records.put(key, {**times, "attempt": self._attempt, **changes}, parent.key)
 
     def ending(self) -> RecordChanges:
-        """The fields of an operation that ends now."""
+        """Assigns the next end order, and returns the record fields of an operation that ends now."""
         self.records.last_order += 1
         return {"ended_ms": self.now(), "order": self.records.last_order}
 
     def finish(self, scope: Scope, changes: RecordChanges) -> Record:
-        """Records an operation's end, and its output for a retry."""
+        """Records the end of an operation. The record includes the output, which a retried task sends again."""
         parts = _extend([], [*scope.final, *scope.unfinished, *scope.held])
         size = len(encode(parts)) if parts else 0
         if size > _OUTPUT_BYTES_ALWAYS_KEPT and size + len(encode(changes)) > _RECORD_BYTES_MAX:
             changes = {**changes, "state": {**state_of(changes), "output_omitted": True}}
-        # A race always replays its winner, which has the output.
+        # A race does not store output, because a replay always runs the winning branch, whose record has it.
         elif parts and scope.operation.kind != "race":
             changes = {**changes, "output": parts}
+
         if (contender := scope.contender) and contender.parent:
             changes = {**changes, "state": {**state_of(changes), "at": contender.finish(self.now())}}
         record = self.record(scope, changes | self.ending())
@@ -351,60 +398,78 @@ class Replay:
         return record
 
     def end_later(self, scope: Scope) -> None:
-        """Gives a failed operation, whose error was held back, its place after those that have ended meanwhile."""
-        self.set_order(scope, self.records.put(scope.key, {"order": self.ending()["order"]})["order"])
+        """Moves a failed operation, whose error was delayed, behind the operations that ended in the meantime."""
+        record = self.records.put(scope.key, {"order": self.ending()["order"]})
+        self.set_order(scope, record["order"])
 
     def note_failure(self, scope: Scope, error: BaseException, changes: RecordChanges | None = None) -> None:
-        """If the handler deals with the error and goes on, a replay has to take the same way."""
+        """Records an error as caught, because a replay must raise it again if the handler handles it and
+        continues.
+        """
         if changes:
-            scope.has_discarded, scope.held = bool(scope.held), []
+            scope.has_discarded = bool(scope.held)
+            scope.held = []
             record = self.finish(scope, {"status": "caught", **changes})
-            # Not joined, so that a replay can write what is not final.
+            # The two lists are not merged, so that a replay can send only the parts that are not permanent.
             output = [*scope.final, *scope.unfinished] if "output" in record else None
             marks = None if scope.unfinished else self.records.marks_of()
             if scope.operation.kind == "event":
-                # The beginning of the wait has made output final, which only these marks tell a replay.
+                # The start of the wait made earlier output permanent, and only these marks tell a replay so.
                 marks = record.get("marks", marks)
             state: RecordState = {**state_of(record), "final": len(scope.final)}
             self.records.put(scope.key, {"output": output, "marks": marks, "state": state})
             if scope.unfinished:
                 self._unfinished_records[scope.key] = None
+
         self.failures.add(scope, error)
         self._has_failed |= scope.operation.kind != "call"
         self._stop_writing(scope)
 
     def may_commit(self, scope: Scope) -> bool:
-        """A `step` part would also make the unfinished output of another branch final."""
+        """Returns False while another branch has unfinished output, which a `step` part would make permanent."""
         return self._writer in scope.path
 
     def commit(self, scope: Scope, keys: Iterable[str]) -> int:
-        """Sends the held output, then the pending records with a `step` part. `keys` are the scope's records."""
+        """Sends the buffered output, then the pending records with a `step` part. Returns the commit's
+        number.
+
+        `keys` are the keys of the scope's records.
+        """
         is_silent = not (scope.final or scope.unfinished or scope.held)
         if self._has_failed and is_silent and scope.operation.kind in ("step", "branch", "race"):
-            # The try may be about to fail, and the next must be able to take the failed step's output back.
+            # The current try may be about to fail, and the next try must be able to discard the failed step's
+            # output.
             return self.save()
+
         for outer in scope.path:
             for part in outer.held:
                 self.outbox.add(part)
             _extend(outer.final, [*outer.unfinished, *outer.held])
-            outer.unfinished, outer.held = [], []
+            outer.unfinished = []
+            outer.held = []
             if outer.parent and not outer.parent.is_replaying and not outer.parent.has_discarded:
                 self.records.marks[outer.parent.key] = outer.key
+
         for key in self._unfinished_records:
             self.records.put(key, {"marks": self.records.marks_of()})
         for key in keys:
             self.records.put(key, {"marks": self.records.marks_of(outer.key for outer in scope.path[:-1])})
+
         self._unfinished_records.clear()
         self._has_failed = False
         self._writer = self.root
         return self._send(is_step=True)
 
     def save(self, charged: str | None = None) -> int:
-        """Sends the pending records, and makes no output final. `charged` goes in the same frame."""
+        """Sends the pending records without making any output permanent. `charged` is sent in the same
+        request.
+        """
         return self._send(is_step=False, charged=charged)
 
     def withdraw_inside(self, key: str) -> None:
-        """Withdraws all that is open inside a record. The server then ends those questions and children."""
+        """Withdraws every open operation inside a record. The server then cancels those questions and child
+        tasks.
+        """
         for record in filter(is_open, self.records.inside(key)):
             self.records.put(record["key"], {"status": "withdrawn", "ended_ms": self.now()})
             self.withdraw_inside(record["key"])
@@ -413,22 +478,27 @@ class Replay:
 
     def leave_behind(self, scope: Scope) -> list[Record]:
         """Flags the records directly inside a scope that the replay has not reached, and returns them."""
-        return [
-            self.records.put(record["key"], {"left_behind": True})
-            for record in self.records.inside(scope.key)
-            if record["key"] not in self._reached and not record.get("left_behind")
-            if not record["key"].startswith(STARTED)
-            if record["kind"] != "message" and (is_finished(record) or record["status"] == "waiting")
-        ]
+        skipped: list[Record] = []
+        for record in self.records.inside(scope.key):
+            key = record["key"]
+            if key in self._reached or record.get("left_behind") or key.startswith(STARTED):
+                continue
+            if record["kind"] != "message" and (is_finished(record) or record["status"] == "waiting"):
+                skipped.append(self.records.put(key, {"left_behind": True}))
+        return skipped
 
     def check_output(self, scope: Scope) -> None:
-        """A scope that ends before its mark has dropped output which the stream does not have."""
+        """Fails if a scope ends before its mark, because it has then dropped output that the stream does not
+        have.
+        """
         scope.check_effects()
         if scope.has_dropped:
             self._check_mark(scope)
 
     def check_waits(self) -> None:
-        """A handler that waits for something new before its mark would do so in every replay."""
+        """Fails if the handler begins a new wait before reaching its mark, because every replay would stop
+        there.
+        """
         for outer in {outer for scope in self._waiting for outer in scope.path}:
             outer.check_effects()
         for scope, wait in self._waiting.items():
@@ -452,23 +522,27 @@ class Replay:
         return parent.namesakes[operation.name]
 
     def _restore(self, scope: Scope, record: Record) -> None:
-        status, state = record["status"], state_of(record)
+        status = record["status"]
+        state = state_of(record)
         goes_on = (
             is_finished(record) or status == "waiting" or (status == "failed" and record["kind"] == "call")
         )
         scope.is_restored = True
         scope.is_recorded = goes_on
-        scope.tries = record.get("tries", 0) + (not goes_on)
+        scope.tries = record.get("tries", 0) + (0 if goes_on else 1)
         if status != "pending":
             scope.began = record.get("began", 0)
+
         if goes_on:
             scope.started_ms = record.get("started_ms", 0)
             self.set_order(scope, record.get("order"))
+
         withdrawn = [record["question"]] if "question" in record and not goes_on else []
         if former_ids := state.get("former_ids", []) + withdrawn:
             scope.state["former_ids"] = former_ids
         if "idempotency_key" in state:
             scope.state["idempotency_key"] = state["idempotency_key"]
+
         if "failures" in state and is_open(record):
             scope.state["failures"] = state["failures"]
         if goes_on and "corrected" in state:

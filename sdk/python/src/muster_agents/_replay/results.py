@@ -23,22 +23,26 @@ from .._shared.values import Object
 from .records import Record, RecordChanges, RecordState, state_of
 
 _TAG = "$muster"
-# The server takes JSON of 64 levels, and a record lies within a request.
+# The server accepts JSON that is nested 64 levels deep, and the request around a record uses some of those
+# levels.
 _DEPTH_MAX = 40
 _SURROGATE = re.compile("[\ud800-\udfff]")
 
 
 @dataclasses.dataclass(frozen=True)
 class Declared:
-    """What is known of a result's type before the step runs."""
+    """The return type that a step's function declares, as far as it is known before the step runs."""
 
-    # Without a declared type, what JSON takes comes back as from JSON: a tuple as a list, a key as a str.
+    # Whether the function declares a return type. If it does not, values that JSON accepts are restored as
+    # JSON would restore them: a tuple becomes a list, and a key becomes a str.
     is_exact: bool = False
-    # By their names. Others are found in the modules that are loaded.
+    # The declared classes by name. Other classes are looked up in the loaded modules.
     classes: dict[str, type] = dataclasses.field(default_factory=dict)
 
     def find(self, module: str, name: str) -> Any:
-        """Nothing is imported, since the names come from the server."""
+        """Returns the class with this path, or None. Nothing is imported, because the path comes from the
+        server.
+        """
         found: Any = sys.modules.get(module)
         for part in name.split("."):
             found = getattr(found, part, None)
@@ -60,6 +64,7 @@ class _Writer:
             return self._instance("enum", value, value.value, depth)
         if value is None or isinstance(value, bool):
             return value
+
         if isinstance(value, str):
             # The server would replace half of a surrogate pair.
             if not value.isascii() and _SURROGATE.search(value):
@@ -78,16 +83,19 @@ class _Writer:
     def _dict(self, value: dict[Any, Any], is_exact: bool, depth: int) -> Any:
         if is_exact and type(value) in (Counter, OrderedDict):
             return self._tag(type(value).__name__, dict(value), depth)
+
         if is_exact and type(value) is not dict and type(value) in self._declared.classes.values():
             raise TypeError(
                 f"{type(value).__name__} is a subclass of dict, which a replay cannot restore. Return a "
                 "plain dict instead"
             )
+
         if all(type(key) is str for key in value):
             names = list(value)
         else:
             is_json = not is_exact and all(isinstance(key, str | int | float | None) for key in value)
             names = list(json.loads(json.dumps(dict.fromkeys(value)))) if is_json else []
+
         if len(names) < len(value) or _TAG in value:
             return self._tag("dict", [[key, item] for key, item in value.items()], depth)
         items = zip(names, value.values(), strict=True)
@@ -99,6 +107,7 @@ class _Writer:
         if dataclasses.is_dataclass(type(value)):
             fields = {field.name: getattr(value, field.name) for field in dataclasses.fields(value)}
             return self._instance("dataclass", value, getattr(value, "__dict__", {}) | fields, depth)
+
         match value:
             case enum.Enum():
                 return self._instance("enum", value, value.value, depth)
@@ -113,7 +122,9 @@ class _Writer:
         return self._tag(_tag_of(value), plain_form(value), depth)
 
     def _model(self, value: Any, depth: int) -> Any:
-        """By its attributes, since its JSON may hide a field, and a validator may change one a second time."""
+        """Encodes a Pydantic model by its attributes, because its JSON may omit fields, and validators would
+        run twice.
+        """
         try:
             fields = {name: item for name, item in vars(value).items() if name in type(value).model_fields}
             form = [
@@ -148,7 +159,8 @@ def _tag_of(value: Any) -> str:
 
 
 def _read_datetime(form: list[Any]) -> datetime:
-    moment, zone = datetime.fromisoformat(form[0]), form[1]
+    moment = datetime.fromisoformat(form[0])
+    zone = form[1]
     return moment.astimezone(ZoneInfo(zone)) if zone else moment
 
 
@@ -174,7 +186,9 @@ _READERS: dict[str, Callable[[Any], Any]] = {
 
 
 def _read_dataclass(cls: Any, form: Object) -> Any:
-    """No `__init__` runs. A field that a deploy has added gets its default."""
+    """Restores a dataclass without running `__init__`. A field that was added since the recording gets its
+    default.
+    """
     instance = cls.__new__(cls)
     for field in dataclasses.fields(cls):
         if field.name not in form and field.default_factory is not dataclasses.MISSING:
@@ -188,12 +202,14 @@ def _read_dataclass(cls: Any, form: Object) -> Any:
 
 
 def _read_model(cls: Any, fields: Object, given: list[str], private: Object | None) -> Any:
-    """As from a pickle, so no hook runs. A field that a deploy has added gets its default."""
-    own = {
-        name: fields.pop(name) if name in fields else field.get_default(call_default_factory=True)
-        for name, field in cls.model_fields.items()
-        if name in fields or not field.is_required()
-    }
+    """Restores a model as pickle does, so no validator runs. A field that was added since then gets its default."""
+    own = {}
+    for name, field in cls.model_fields.items():
+        if name in fields:
+            own[name] = fields.pop(name)
+        elif not field.is_required():
+            own[name] = field.get_default(call_default_factory=True)
+
     extra = fields if cls.model_config.get("extra") == "allow" else None
     instance = cls.__new__(cls)
     instance.__setstate__(
@@ -218,6 +234,7 @@ def _read_instance(tag: str, cls: Any, form: Any) -> Any:
         return cls(form)
     if tag == "namedtuple" and hasattr(cls, "_fields") and issubclass(cls, tuple):
         return cls(*form)
+
     raise TypeError(
         f"{cls.__name__} was a {tag} class when the result was recorded, but has changed since. Restore "
         f"the earlier definition of {cls.__name__}"
@@ -225,7 +242,7 @@ def _read_instance(tag: str, cls: Any, form: Any) -> Any:
 
 
 def encode_result(what: str, value: Any, declared: Declared = UNDECLARED) -> RecordChanges:
-    """The fields of a record that hold a value."""
+    """Returns the record fields that store a value. `what` names the value in an error message."""
     writer = _Writer(declared)
     try:
         result = writer.write(value, declared.is_exact, 0)
@@ -235,8 +252,9 @@ def encode_result(what: str, value: Any, declared: Declared = UNDECLARED) -> Rec
 
 
 def decode_result(encoded: Record | RecordChanges, declared: Declared = UNDECLARED) -> Any:
-    """A copy of its own each time, since the handler may change it."""
-    result, state = encoded.get("result"), state_of(encoded)
+    """Returns a new copy of the recorded value on every call, because the handler may modify it."""
+    result = encoded.get("result")
+    state = state_of(encoded)
     if not state.get("as_text") and not isinstance(result, dict | list):
         return result
 

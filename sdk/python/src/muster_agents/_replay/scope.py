@@ -1,4 +1,8 @@
-"""The handler, or one of its operations, while it runs."""
+"""The in-memory state of a running handler, or of one of its operations (a step, a question, a call and so
+on).
+
+The handler and its operations form a tree of scopes. replay.py explains how their output is sent.
+"""
 
 from collections import Counter
 from collections.abc import Iterable
@@ -13,7 +17,7 @@ from .records import Kind, RecordState
 
 @dataclass(frozen=True)
 class Wait:
-    """What an operation waits for. One with no field waits for its child to be created."""
+    """What an operation waits for. If no field is set, the operation waits for its child task to be created."""
 
     question: str | None = None
     # The name of an event.
@@ -21,37 +25,37 @@ class Wait:
     children: Iterable[str] = ()
     until: int | None = None
     is_backoff: bool = False
-    # The stream has output of a failed try, which only a new attempt can take back.
+    # Whether the stream has output of a failed try, which only a new attempt can discard.
     needs_new_attempt: bool = False
-    # The worker is draining, and leaves this step to another.
+    # Whether the worker is shutting down, and leaves this step to another worker.
     needs_new_worker: bool = False
 
 
 @dataclass(frozen=True)
 class Operation:
-    # The last part of its key, without the number.
+    # The last segment of the record key, without the number.
     name: str
     kind: Kind = ""
-    # Its name for people.
+    # The name that people see.
     label: str = ""
     digest: str | None = None
-    # By default, operations of one name are only numbered.
+    # The rules by which the operation is matched to a record. By default, it is matched by position.
     recognition: Literal["step", "sleep"] | None = None
     # What `name` was in an earlier version of the handler.
     former_name: str | None = None
     # For a call to an agent's id: the digest of the capability and the agreement, which `name` lacks.
     variant: str | None = None
-    # It is a step that pays or sends, and its digest covers all its arguments.
+    # Whether this is a step that charges or sends something, and whose digest covers all of its arguments.
     is_effect: bool = False
 
 
 @dataclass
 class Reports:
-    """The reports of usage in one try of a scope."""
+    """The usage reports that one try of a scope has made."""
 
     generation: int
     has_acquired: bool = False
-    # The scope's `last_order` at the newest, and how often each was made there.
+    # The scope's `last_order` at the latest report, and how often each report was made at that order.
     last_order: int | None = None
     counts: Counter[str] = field(default_factory=Counter)
 
@@ -60,41 +64,46 @@ class Scope:
     def __init__(self, parent: "Scope | None", operation: Operation) -> None:
         self.parent = parent
         self.operation = operation
-        # Empty while a step is not recognised yet.
+        # The record key. It is empty until a step has been matched to a record.
         self.key = ""
-        # From the handler down to this scope.
+        # The scopes from the handler down to this one.
         self.path: list[Scope] = [*parent.path, self] if parent else [self]
-        # The operations directly inside it: those that are open, and all that have begun by their name.
+        # The open operations directly inside this scope.
         self.open: set[Scope] = set()
+        # For each name of an operation directly inside this scope, the matcher that assigns the record keys.
         self.namesakes: dict[str, Namesakes] = {}
-        # Its own namesakes, and its place among them.
+        # The matcher for this operation's own name, and the operation's position among those with that name.
         self.among: Namesakes | None = None
         self.place = 0
 
+        # Whether the scope is repeating output that is already permanent, and whether it has dropped any of it.
         self.is_replaying = False
         self.has_dropped = False
-        # It has failed with held output. So its mark stays, even if an operation inside it goes on and commits.
+        # Whether the scope failed with buffered output. Its output mark then stays where it is, even if an
+        # operation inside it continues and commits.
         self.has_discarded = False
-        # Its output: what a `step` part has made final, what was sent since, and what waits for the scope's end.
+        # The scope's output: the permanent parts, the parts sent since then, and the parts buffered until it
+        # ends.
         self.final: list[Part] = []
         self.unfinished: list[Part] = []
         self.held: list[Part] = []
 
         self.wait: Wait | None = None
-        # Set if it is a race, or inside one.
+        # Set if the operation is a race or is inside one.
         self.contender: Contender | None = None
-        # For a wait outside races that a replay has resumed: the stored time of its end.
+        # For a wait outside any race that a replay has resumed, the time that the server stored for its end.
         self.stored_end: int | None = None
-        # Its place among the operations that have ended, once it has one.
+        # The operation's position in the order in which operations ended, once that is known.
         self.order: int | None = None
-        # The order of the operation that last ended directly inside it.
+        # The `order` of the last operation that ended directly inside this scope.
         self.last_order = 0
-        # Whether an earlier attempt had recorded it, and whether this one has.
+        # Whether an earlier attempt recorded the operation, and whether its record is current for this
+        # attempt.
         self.is_restored = False
         self.is_recorded = False
-        # Its race or timeout is over, and nothing that it does counts.
+        # Whether the operation lost a race or timed out, so that anything it still does is ignored.
         self.is_aborted = False
-        # Grows when a try of a step is abandoned, whose function may still be running.
+        # Increases when a try of a step is abandoned, because that try's function may still be running.
         self.generation = 0
 
         self.reports: Reports | None = None
@@ -102,7 +111,7 @@ class Scope:
         self.tries = 1
         self.started_ms = 0
         self.began = 0
-        # The part of its record's state that outlasts a try.
+        # The part of the record's `state` that is carried over from one try to the next.
         self.state: RecordState = {}
 
     @property

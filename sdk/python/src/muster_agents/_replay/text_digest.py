@@ -23,7 +23,8 @@ class TextDigest:
     def current(self) -> tuple[int, str]:
         """Returns the length of the text, and what `digest` returns for it."""
         text = "".join(self._unhashed)
-        # The end may become a signed URL, which starts with "h" and has no space.
+        # The end of the text may still grow into a signed URL, whose signature must not be hashed. Such a URL
+        # starts with "h" and contains no space.
         start = text.find("h", text.rfind(" ") + 1)
         end = len(text) if start == -1 else start
         self._hash.update(_quoted(text[:end])[1:-1])

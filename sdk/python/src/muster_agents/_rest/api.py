@@ -1,4 +1,4 @@
-"""REST requests and event streams, repeated while the server is away."""
+"""Sends REST requests and reads event streams, and retries them while the server is unreachable."""
 
 import asyncio
 import functools
@@ -23,14 +23,14 @@ from .proxy import find_proxy
 from .settings import Key, KeyFunction, find_url
 from .uploads import Content
 
-# A server that has never answered is more likely a wrong address than an outage.
+# How long to retry. If the server has never responded, the URL is more likely wrong than the server down.
 FIRST_CONTACT_SECONDS = 5
 OUTAGE_SECONDS = 300
 # An idle event stream gets a comment every 15 seconds.
 _TIMEOUT = httpx.Timeout(40, connect=5)
 _CONCURRENT_REQUESTS = 32
 _PAGE_ITEMS = 100
-# An answer without any of these is not from Muster. The routes at /v1 have no envelope.
+# A response without any of these fields is not from Muster. The routes under /v1 have no `data` envelope.
 _ANSWER_FIELDS = ("data", "token", "delivered")
 
 tls_context = functools.cache(httpx.create_ssl_context)
@@ -49,7 +49,9 @@ def bearer(key: str) -> dict[str, str]:
 
 
 async def back_off(failures: int, at_least_ms: float = 0) -> None:
-    """Stays well below the ten seconds for which a disconnected worker keeps its claims."""
+    """Sleeps before a retry, for much less than the ten seconds for which a disconnected worker keeps its
+    claims.
+    """
     await asyncio.sleep(at_least_ms / 1000 + 0.125 * 2 ** min(failures, 4) * random.uniform(0.5, 1))
 
 
@@ -65,9 +67,9 @@ def path_of(collection: str, name: str) -> str:
 
 @dataclass
 class _Tries:
-    """What one request or stream keeps between its tries."""
+    """The state of one request or stream across its retries."""
 
-    # Kept until Muster refuses it, since a key's function may fail during an outage too.
+    # The key is reused until the server rejects it, because the key function may also fail during an outage.
     key: str = field(repr=False)
     has_renewed: bool = False
     failures: list[float] = field(default_factory=list)
@@ -84,16 +86,18 @@ class Api:
 
     @property
     def headers(self) -> dict[str, str]:
-        """With the key that was used last."""
+        """The authorization header with the most recently used key."""
         return bearer(self.key.latest)
 
     def http_options(self) -> Object:
-        """With these a client of httpx reaches Muster."""
+        """Returns the options that an httpx client needs to reach the server."""
         proxy = httpx.Proxy(self.proxy, ssl_context=self.proxy_tls) if self.proxy else None
         return {"base_url": self.url, "verify": tls_context(), "proxy": proxy, "trust_env": False}
 
     def _pool(self) -> tuple[httpx.AsyncClient, asyncio.Semaphore]:
-        """One pool for each event loop, since a connection belongs to the loop that opened it."""
+        """Returns the current event loop's client and request limit. A connection only works in the loop that
+        opened it.
+        """
         loop = asyncio.get_running_loop()
         if loop not in self._pools:
             self._pools = {other: pool for other, pool in self._pools.items() if not other.is_closed()}
@@ -117,16 +121,20 @@ class Api:
         return envelope.get("data", envelope)
 
     async def upload(self, path: str, content: Content, media_type: str, **query: Any) -> FileMetadata:
-        """Muster takes the same upload twice as one."""
+        """Uploads a file. A retry is safe, because the server treats a repeated upload as the same file."""
         headers = {"content-type": media_type, "content-length": str(content.size)}
         return cast(FileMetadata, (await self._exchange("POST", path, content, query, headers))["data"])
 
     async def download(self, path: str, size: int, **query: Any) -> AsyncGenerator[bytes, None]:
-        """Exactly `size` bytes. After an interruption it asks for the rest."""
-        tries, given, params = _Tries(await self.key.current()), 0, without_none(**query)
+        """Yields exactly `size` bytes. After an interruption, it requests the remaining range."""
+        tries = _Tries(await self.key.current())
+        given = 0
+        params = without_none(**query)
+
         while given < size:
             headers = {**bearer(tries.key), "accept-encoding": "identity"}
-            headers |= {"range": f"bytes={given}-"} if given else {}
+            if given:
+                headers["range"] = f"bytes={given}-"
             try:
                 async with self._pool()[0].stream("GET", path, params=params, headers=headers) as response:
                     if response.status_code not in (200, 206):
@@ -143,14 +151,15 @@ class Api:
                             )
                         if place > given:
                             yield piece[given - place :]
-                            given, tries = place, _Tries(tries.key)
+                            given = place
+                            tries = _Tries(tries.key)
                 raise httpx.ReadError("the download was interrupted")
             except (httpx.RequestError, Unauthorized, Unavailable) as error:
                 if given < size:
                     await self._recover(error, tries)
 
     async def turns(self, path: str, **query: Any) -> list[Turn]:
-        """All pages of a history, oldest turn first."""
+        """Returns the turns on all pages of a history, oldest first."""
         return [turn for page in reversed(await self._pages(path, **query)) for turn in page]
 
     async def items(self, path: str, limit: int = sys.maxsize, **query: Any) -> list[Any]:
@@ -159,7 +168,7 @@ class Api:
         return [item for page in pages for item in page][:limit]
 
     async def _pages(self, path: str, enough: float = math.inf, /, **query: Any) -> list[list[Any]]:
-        """All pages of a list, or as many as have `enough` items."""
+        """Returns the pages of a list, stopping early once they have `enough` items."""
         pages: list[list[Any]] = []
         while True:
             page = await self._envelope("GET", path, None, query)
@@ -174,7 +183,9 @@ class Api:
         return turns[-1]
 
     async def events(self, path: str, after: str) -> AsyncGenerator[tuple[str, StreamEvent], None]:
-        """Resumes after every interruption, so the caller decides when the stream has ended."""
+        """Yields server-sent events. It reconnects after every interruption, so the caller must detect the
+        end.
+        """
         tries = _Tries(await self.key.current())
         while True:
             headers = {**bearer(tries.key), "accept": "text/event-stream", "last-event-id": after}
@@ -223,12 +234,16 @@ class Api:
                 await self._recover(error, tries)
 
     async def _recover(self, error: httpx.RequestError | MusterError, tries: _Tries) -> None:
-        """Prepares the next try, or raises the error."""
+        """Prepares the next try by renewing the key or sleeping, or raises the error if the request should
+        give up.
+        """
         if isinstance(error, Unauthorized):
             if self.key.function is None or tries.has_renewed:
                 raise error
-            tries.key, tries.has_renewed = await self.key.current(), True
+            tries.key = await self.key.current()
+            tries.has_renewed = True
             return
+
         tries.has_renewed = False
         failure = error if isinstance(error, MusterError) else self.unreachable(str(error) or "timed out")
         tries.failures.append(time.monotonic())
@@ -237,7 +252,8 @@ class Api:
         await back_off(len(tries.failures), failure.details.get("retry_after_ms", 0))
 
     def unreachable(self, why: str) -> Unavailable:
-        route, advice = "", "start it with `muster dev`"
+        route = ""
+        advice = "start it with `muster dev`"
         if self.proxy:
             route = f" through the proxy {httpx.URL(self.proxy).netloc.decode()}"
             advice = "add Muster's host name to NO_PROXY"
@@ -253,7 +269,10 @@ class Api:
             case {"error": str(code), "message": str(message)}:
                 details = {}
             case _:
-                code, message, details = "unreachable", str(self.unreachable(f"HTTP {status}")), {}
+                code = "unreachable"
+                message = str(self.unreachable(f"HTTP {status}"))
+                details = {}
+
         if code == "unauthenticated":
             message = f"{self.url} rejected this key ({message}){self.key.advice}."
         elif code in ("route_not_found", "method_not_allowed"):
@@ -270,7 +289,9 @@ def _json_object(response: httpx.Response) -> Object:
 
 
 async def _read_events(response: httpx.Response) -> AsyncGenerator[dict[str, str], None]:
-    """Not `aiter_lines`, which also splits at U+2028 and other characters that a text may contain."""
+    """Parses server-sent events. `aiter_lines` is not used, because it also splits at characters such as
+    U+2028.
+    """
     line = bytearray()
     fields: dict[str, str] = {}
     async for received in response.aiter_bytes():

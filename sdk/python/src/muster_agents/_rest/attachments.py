@@ -1,6 +1,7 @@
-"""Gives a history the content of its stored files, within a budget.
+"""Loads the content of the stored files in a conversation's history, up to a limit on their number and size.
 
-A replay decides alike, since only the files' order and their sizes count, and a file never changes.
+A replay loads the same files, because the choice depends only on their order and sizes, and a file never
+changes.
 """
 
 import asyncio
@@ -19,20 +20,20 @@ T = TypeVar("T")
 HistoryFiles = Literal["content", "reference", "url"]
 """Specifies whether a history contains each file's content, its `muster:file:<id>` reference, or a signed URL."""
 
-# As base64 this is within the 32 MB that Anthropic allows a request.
+# In base64, this stays within Anthropic's limit of 32 MB for a request.
 _BYTES_MAX = 20 * 1024 * 1024
 FILES_MAX = 100
-# What providers fetch from an address.
+# The media types that model providers can fetch from a URL.
 _FETCHED_TYPE = re.compile(r"image/(png|jpe?g|gif|webp|\*)|application/pdf|audio/|video/", re.IGNORECASE)
 
 
 class Attachments:
-    """One for each reading of a conversation."""
+    """Tracks the limits for one reading of a conversation."""
 
     def __init__(self, transfers: Transfers, mode: HistoryFiles = "content") -> None:
         if mode not in ("content", "reference", "url"):
             raise ValueError('`files` must be "content", "reference" or "url"')
-        # The parts that have got their content, oldest first.
+        # The parts whose content has been loaded, oldest first.
         self.loaded: list[FilePart] = []
         self._transfers = transfers
         self._mode = mode
@@ -40,18 +41,25 @@ class Attachments:
         self._files_left = 0 if mode == "reference" else FILES_MAX
 
     async def load_turns(self, turns: list[Turn]) -> list[Turn]:
-        """Changes the turns' messages. What a handler has written stays a reference."""
-        messages = [it for turn in turns for it in [*(turn["context"] or []), turn["message"]] if it]
-        await self.load([part for message in messages for part in message["parts"]])
+        """Loads the files of the turns' messages in place. Files that a handler has written stay references."""
+        parts: list[Part] = []
+        for turn in turns:
+            for message in [*(turn["context"] or []), turn["message"]]:
+                if message:
+                    parts += message["parts"]
+        await self.load(parts)
         return turns
 
     async def load(self, parts: Sequence[Part]) -> None:
-        """Changes parts, which are given oldest first. A later call gets what is left of the budget."""
+        """Loads the files in place, newest first. `parts` is oldest first. A later call gets the remaining
+        capacity.
+        """
         stored = [
             (part, id) for part in parts if part["type"] == "file" and (id := referenced_id(part["url"]))
         ]
         newest = stored[::-1][: self._files_left]
         self._files_left -= len(newest)
+
         found = await asyncio.gather(*(_unless_deleted(self._transfers.metadata(id)) for _, id in newest))
         loads = []
         for (part, _), file in zip(newest, found, strict=True):
@@ -64,12 +72,14 @@ class Attachments:
         self.loaded[:0] = [part for part, _ in reversed(newest) if part["url"].startswith("data:")]
 
     async def _sign(self, part: FilePart, file: FileMetadata) -> None:
-        part["url"], part["file_id"] = await self._transfers.url(file), file["id"]
+        part["url"] = await self._transfers.url(file)
+        part["file_id"] = file["id"]
 
     async def _fill(self, part: FilePart, file: FileMetadata) -> None:
         content = base64.b64encode(await self._transfers.content(file)).decode()
         media_type = re.sub("[, ]", "", file["media_type"])
-        part["url"], part["file_id"] = f"data:{media_type};base64,{content}", file["id"]
+        part["url"] = f"data:{media_type};base64,{content}"
+        part["file_id"] = file["id"]
 
 
 async def _unless_deleted(request: Awaitable[T]) -> T | None:

@@ -1,4 +1,4 @@
-"""One topic on one WebSocket, which reconnects and repeats what was not answered."""
+"""One Phoenix channel on its own WebSocket. It reconnects, and repeats the messages that got no reply."""
 
 import asyncio
 import itertools
@@ -62,7 +62,9 @@ class Channel:
         self._cut_socket: ClientConnection | None = None
 
     def cut(self) -> None:
-        """Disconnects from another thread while the event loop is blocked. The channel reconnects once it runs."""
+        """Disconnects from another thread while the event loop is blocked. The channel reconnects when the
+        loop resumes.
+        """
         if socket := self._socket:
             self._cut_socket = socket
             # The transport has no socket if it is already closed. uvloop allows `shutdown` only on a duplicate.
@@ -72,10 +74,12 @@ class Channel:
     async def run(
         self, on_join: Callable[[], Awaitable[None]] | None, on_event: Callable[[str, Object], None]
     ) -> None:
-        """Stays connected until it is cancelled or refused."""
+        """Stays connected until it is cancelled or the server rejects it."""
         failures = 0
-        has_joined = was_refused = False
+        has_joined = False
+        was_refused = False
         logged = ""
+
         while True:
             try:
                 async with self._connect(await self._key()) as self._socket:
@@ -83,7 +87,10 @@ class Channel:
                     await self.push_once("phx_join", self._parameters)
                     if on_join:
                         await on_join()
-                    failures, has_joined, was_refused, logged = 0, True, False, ""
+                    failures = 0
+                    has_joined = True
+                    was_refused = False
+                    logged = ""
                     if not reader.done() and self._socket is not self._cut_socket:
                         self.is_ready.set()
                     await reader
@@ -120,7 +127,7 @@ class Channel:
             max_size=None,
             open_timeout=5,
             close_timeout=1,
-            # A dead node must be noticed within the 20 seconds for which its claims are kept.
+            # A dead node must be detected within the 20 seconds for which the cluster keeps the claims on it.
             ping_interval=3,
             ping_timeout=10,
             **proxy_options,
@@ -149,14 +156,16 @@ class Channel:
             self._replies.clear()
 
     async def push(self, event: str, payload: bytes, disconnects_max: float = math.inf) -> bool:
-        """Gives up, with False, once the connection has been lost so often before the reply."""
-        failures = disconnects = 0
+        """Sends a message until it is acknowledged. Returns False after `disconnects_max` lost connections."""
+        failures = 0
+        disconnects = 0
         while await self.is_ready.wait() and disconnects < disconnects_max:
             try:
                 await self.push_once(event, payload)
                 return True
             except Unavailable as error:
-                disconnects += error.code in ("unreachable", "channel_crash")
+                if error.code in ("unreachable", "channel_crash"):
+                    disconnects += 1
                 await back_off(failures, error.details.get("retry_after_ms", 0))
                 failures += 1
         return False
@@ -164,19 +173,22 @@ class Channel:
     async def push_once(self, event: str, payload: bytes) -> Object:
         if not self._socket:
             raise self._api.unreachable("disconnected")
+
         ref = str(next(self._refs))
-        pending = self._replies[ref] = asyncio.get_running_loop().create_future()
+        pending: asyncio.Future[_Reply] = asyncio.get_running_loop().create_future()
+        self._replies[ref] = pending
         try:
             await self._socket.send(
                 b"%b,%b]" % (encode(["1", ref, self._topic, event])[:-1], payload), text=True
             )
         except ConnectionClosed as error:
             raise self._api.unreachable("disconnected") from error
+
         reply: _Reply = await pending
         response = reply["response"]
         if reply["status"] == "ok":
             return response
+
         code: str = response["reason"]
-        raise (Unavailable if code in _RETRYABLE else MusterError)(
-            response.get("message") or code, code, response
-        )
+        error_type = Unavailable if code in _RETRYABLE else MusterError
+        raise error_type(response.get("message") or code, code, response)

@@ -1,4 +1,4 @@
-"""Signs and sends an agent's moves in negotiations."""
+"""Signs and sends an agent's moves in price negotiations: offers, counteroffers, acceptances and rejections."""
 
 from typing import cast
 
@@ -20,7 +20,9 @@ class Negotiator:
         self._signer: tuple[str, SigningKey] | None = None
 
     async def signer(self) -> tuple[str, SigningKey]:
-        """Returns the agent's id and key. The first call gives Muster the public key, if it has none."""
+        """Returns the agent's id and signing key. The first call registers the public key if the agent has
+        none.
+        """
         if not self._signer:
             key = SigningKey(find_signing_key(self._seed))
             self._signer = await self._register(key), key
@@ -42,7 +44,7 @@ class Negotiator:
         return cast(Negotiation, await self._api.request("GET", path_of("negotiations", id)))
 
     async def move(self, before: Negotiation, move: Move) -> Negotiation:
-        """Answers the latest offer, unless another move comes first. Returns the negotiation after either."""
+        """Responds to the latest offer, unless another move comes first. Returns the negotiation's new state."""
         action, body = await self._request_for(before, move)
         try:
             answer = await self._api.request(
@@ -60,8 +62,11 @@ class Negotiator:
     async def _request_for(self, negotiation: Negotiation, move: Move) -> tuple[str, Object]:
         if isinstance(move, Reject):
             return "reject", {"reason": move.reason}
+
         agent, key = await self.signer()
-        id, terms, offers = negotiation["id"], negotiation["terms"], Offers.of(negotiation)
+        id = negotiation["id"]
+        terms = negotiation["terms"]
+        offers = Offers.of(negotiation)
         if isinstance(move, Counter):
             number = 1 + sum(offer["agent_id"] == agent for offer in negotiation["offers"])
             return "counter", {
@@ -69,6 +74,7 @@ class Negotiator:
                 "after_round": negotiation["round"],
                 "signature": key.sign(offer_statement(id, agent, number, move.amount, terms)),
             }
+
         asked = offers.seller[-1] if offers.seller else None
         return "accept", {
             "amount": format_amount(offers.price),
@@ -83,9 +89,10 @@ class Negotiator:
             try:
                 agent = await self._api.request("PUT", f"{path}/public_key", {"public_key": key.public_key})
             except MusterError:
-                # Another process of the agent may have been first.
+                # Another process of the same agent may have registered the key first.
                 if not (agent := await self._api.request("GET", path))["public_key"]:
                     raise
+
         if agent["public_key"] != key.public_key:
             raise MusterError(
                 "The signing key does not match this agent's public key. Set MUSTER_SIGNING_KEY to the "

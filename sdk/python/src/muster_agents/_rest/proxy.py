@@ -1,6 +1,7 @@
-"""Which proxy the usual variables name for a URL. All three libraries follow the cases of sdk/tests/proxies.json.
+"""Chooses the proxy for a URL from the standard environment variables.
 
-httpx and websockets each have rules of their own, so both are told the result.
+All three libraries follow the cases in sdk/tests/proxies.json. httpx and websockets each have their own
+rules, so the library passes the result to both.
 """
 
 import ipaddress
@@ -12,7 +13,7 @@ import httpx
 
 from .._shared.errors import InvalidRequest
 
-# A proxy would look for these on its own machine.
+# These hosts never use a proxy, which would look for them on its own machine.
 _LOCAL = "localhost,127.0.0.0/8,0.0.0.0,::1,::"
 # The credentials end at the last "@", because people leave "@" and "#" in a password unescaped.
 _PROXY = re.compile(
@@ -22,7 +23,7 @@ _WITH_PORT = re.compile(r"(\[.*\]|[^:]*):(\d+)")
 
 
 def find_proxy(url: str) -> str | None:
-    """The proxy's URL, in a form that both httpx and websockets take."""
+    """Returns the proxy's URL in a format that both httpx and websockets accept, or None."""
     target = httpx.URL(url)
     settings = {name: value.strip() for name, value in getproxies().items()}
     name = target.scheme if settings.get(target.scheme) else "all"
@@ -31,11 +32,13 @@ def find_proxy(url: str) -> str | None:
     exempt = re.split(r"[,\s]+", f"{_LOCAL},{settings.get('no', '')}".lower())
     if not settings.get(name) or any(_covers(entry, host, port) for entry in exempt):
         return None
+
     parts = _PROXY.fullmatch(settings[name])
     if not parts or int(parts[4] or 0) > 65535 or "://" in (parts[2] or ""):
         raise InvalidRequest(
             f"The proxy in {name.upper()}_PROXY must look like http://HOST:PORT.", "invalid_url"
         )
+
     scheme, credentials, proxy_host, proxy_port = parts.groups("")
     user, _, password = (quote(unquote(part), safe="") for part in credentials.partition(":"))
     login = f"{user}:{password}@" if credentials else ""
@@ -43,7 +46,7 @@ def find_proxy(url: str) -> str | None:
 
 
 def _covers(entry: str, host: str, port: int) -> bool:
-    """Whether an entry of NO_PROXY names this host."""
+    """Returns whether an entry of NO_PROXY matches this host and port."""
     name = entry.rpartition("://")[2].rstrip("/")
     if with_port := _WITH_PORT.fullmatch(name):
         if int(with_port[2]) != port:

@@ -18,7 +18,7 @@ from .submissions import task_request
 
 
 def time_of(text: str) -> datetime:
-    # Python 3.10 reads no "Z".
+    # Python 3.10 cannot parse the suffix "Z".
     return datetime.fromisoformat(text.replace("Z", "+00:00"))
 
 
@@ -43,12 +43,12 @@ def option_ms(name: str, duration: Duration) -> int:
 
 
 def zone_name(zone: str | tzinfo | None) -> str | None:
-    """The server checks the name, and says what to write in place of a fixed offset."""
+    """Returns the zone's name. The server validates it, and explains what to use instead of a fixed offset."""
     return str(getattr(zone, "key", None) or zone) if isinstance(zone, tzinfo) else zone
 
 
 async def declare(api: Api, path: str, request: Object, user: str | None = None) -> Object:
-    """Sends a schedule or a rule, and logs where the server says that it may not do what was meant."""
+    """Creates or replaces a schedule or a rule, and logs the server's warnings about it."""
     declared: Object = await api.request("PUT", path, request, external_client=user)
     for warning in declared.get("warnings", ()):
         logging.getLogger("muster_agents").warning("%s: %s", declared["name"], warning)
@@ -56,12 +56,15 @@ async def declare(api: Api, path: str, request: Object, user: str | None = None)
 
 
 def _take_timing(given: Object) -> Object:
-    """Takes the schedule's own options out, which leaves those of its task."""
-    zone, alias = given.pop("time_zone", None), given.pop("timezone", None)
+    """Removes and returns the schedule's own options, so that only the options of its task remain."""
+    zone = given.pop("time_zone", None)
+    alias = given.pop("timezone", None)
     if zone is not None and alias is not None:
         raise _invalid("`timezone` is an alias of `time_zone`: pass only one of them")
+
     timing = {name: given.pop(name, None) for name in ("cron", "at", "if_busy")}
     timing["time_zone"] = zone_name(alias if zone is None else zone)
+
     if isinstance(at := timing["at"], datetime):
         if at.utcoffset() is None and timing["time_zone"] is None:
             raise _invalid("`at` is a naive datetime: add a `tzinfo`, or set the schedule's `time_zone`")
@@ -72,8 +75,10 @@ def _take_timing(given: Object) -> Object:
         timing["at"] = datetime.combine(at, time.min).isoformat()
     elif isinstance(at, time | timedelta):
         raise _invalid("`at` must include a date: use `cron` for a daily time, or `after` for a delay")
+
     for name in ("every", "after", "latest", "late", "spread"):
-        duration, ms = given.pop(name, None), given.pop(f"{name}_ms", None)
+        duration = given.pop(name, None)
+        ms = given.pop(f"{name}_ms", None)
         if duration is not None and ms is not None:
             raise _invalid(f"`{name}_ms` and `{name}` set the same option: pass only one of them")
         if isinstance(ms, timedelta):
@@ -85,7 +90,9 @@ def _take_timing(given: Object) -> Object:
 def schedule_request(
     target: "str | Typed", input: Any, conversation: str | EllipsisType | None, options: Mapping[str, Any]
 ) -> Object:
-    """`conversation` is `...` for that of a handler's task."""
+    """Builds the request for a schedule. `conversation` is `...` for the conversation of the calling
+    handler's task.
+    """
     terms = dict(options)
     request = _take_timing(terms)
     name, task_type = resolve(target)
@@ -94,8 +101,10 @@ def schedule_request(
         form = as_scheduled_input(
             form, is_typed=bool(task_type), has_options=terms.get("options") is not None
         )
+
     task = task_request(name, form, terms, is_typed=bool(task_type) and conversation is None)
-    # A run has no random key, and is no part of the trace that has declared it.
+    # The scheduled tasks must not share the random key, or belong to the trace of the code that declared
+    # them.
     request["task"] = without_none(**{**task, "key": terms.get("key"), "metadata": terms.get("metadata")})
     return request if conversation is ... else {**request, "conversation": conversation}
 

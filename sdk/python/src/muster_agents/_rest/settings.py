@@ -25,10 +25,13 @@ def read_env_file(path: Path) -> dict[str, str]:
         content = path.read_bytes()
     except OSError:
         return {}
+
     saved = {}
     for match in filter(None, map(_ASSIGNMENT.match, decode_text(content).splitlines())):
-        name, value = match[1], (match[2] or match[3] or match[4] or "").strip()
-        # A URL, a key or a port ends at a blank. A name does not, and "5 min" must not become five seconds.
+        name = match[1]
+        value = (match[2] or match[3] or match[4] or "").strip()
+        # A URL, a key or a port ends at white space. A name does not, and "5 min" must not be read as five
+        # seconds.
         saved[name] = value if name.endswith(("_NAME", "_SECONDS")) else re.split(r"""[\s"'#]""", value)[0]
     return saved
 
@@ -66,12 +69,12 @@ def _as_key(given: object, otherwise: str) -> str:
 
 
 class Key:
-    """A key, or the function that gives one."""
+    """An API key, or a function that returns one."""
 
     def __init__(self, given: str | KeyFunction | None, *names: str) -> None:
         self.function = given if callable(given) else None
         self.latest = ""
-        # Follows the server's reason for refusing the key.
+        # Text that is appended to the server's reason for rejecting the key.
         self.advice = ""
         if self.function is None:
             missing = f"Set {names[0]} to an agent key, or run `muster dev` in this folder to create one."
@@ -81,7 +84,8 @@ class Key:
 
     async def current(self) -> str:
         if self.function is not None:
-            # In a thread, since the function may block, or use a blocking client that runs on this very loop.
+            # The function runs in a thread, because it may block, or use a blocking client that needs this
+            # same loop.
             given = await asyncio.to_thread(self.function)
             key = await given if inspect.isawaitable(given) else given
             self.latest = _as_key(key, "The `key` function did not return a key or token.")

@@ -1,4 +1,4 @@
-"""The requests that create a task or a turn."""
+"""Builds the requests that create a task or a conversation turn."""
 
 import uuid
 from collections.abc import Mapping
@@ -26,10 +26,11 @@ def _submission(target: str | None, fields: Object) -> TaskRequest:
         for name in ("budget", "user_budget_max", "price", "max_price", "up_to", "tags")
     }
     for name, value in fields.items():
-        # Its JSON form would be seconds.
+        # A timedelta would otherwise be serialized as seconds.
         if name.endswith("_ms") and isinstance(value, timedelta):
             body[name] = milliseconds(value)
-    # Only there does null differ from a missing field: it starts a conversation over.
+
+    # Only for `previous_task_id` does null differ from a missing field. It restarts the conversation.
     body = {name: value for name, value in body.items() if value is not None or name == "previous_task_id"}
     return cast(TaskRequest, body)
 
@@ -63,6 +64,7 @@ def task_request(target: str, input: Any, given: Mapping[str, Any], *, is_typed:
         input = as_task_input(input, fields.get("options") is not None)
     elif isinstance(input, str):
         input = {"text": input}
+
     if files and not is_typed:
         input = _input_with(input, files)
     if (options := fields.pop("options", None)) is not None:
@@ -73,7 +75,7 @@ def task_request(target: str, input: Any, given: Mapping[str, Any], *, is_typed:
 def turn_request(
     field: str, message: Any, target: "str | Typed | None", given: Mapping[str, Any]
 ) -> TaskRequest:
-    """`field` is "message" or "instruction"."""
+    """Builds the request for a turn. `field` is "message" or "instruction"."""
     warn_of_unknown("turn", given)
     name, task_type = (None, None) if target is None else resolve(target)
     if task_type:

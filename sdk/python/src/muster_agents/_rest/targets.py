@@ -1,4 +1,4 @@
-"""Reads the target of a task, a message or a negotiation."""
+"""Interprets the target of a task, a message or a negotiation: a capability, an agent, a deal or a task type."""
 
 import re
 from collections.abc import Mapping
@@ -17,14 +17,14 @@ _DID = re.compile(r"did:[^:]+:.+")
 
 
 class Callee(NamedTuple):
-    # A capability, or an agent's id or DID.
+    # A capability name, an agent id, or an agent's decentralized identifier (DID).
     name: str
     task_type: TaskType | None
-    # The caller's options, with those that the target implies.
+    # The caller's options, merged with those that the target implies.
     options: Mapping[str, Any]
-    # Stands for the target in the keys and digests of records.
+    # The text that represents the target in the keys and digests of step records.
     key: str
-    # The digest of a capability and an agreement that `key` leaves out.
+    # A hash of the capability and the agreement, if `key` omits them.
     variant: str | None = None
 
 
@@ -33,16 +33,19 @@ def is_agent(name: str) -> bool:
 
 
 def _invalid(message: str, field: str) -> InvalidRequest:
-    make_fatal(error := InvalidRequest(message, "invalid_payload", {"field": field}))
+    error = InvalidRequest(message, "invalid_payload", {"field": field})
+    make_fatal(error)
     return error
 
 
 def callee_of(target: "Target | Typed", options: Mapping[str, Any], *, may_stream: bool = False) -> Callee:
     if options.get("stream") and not may_stream:
         raise _invalid("only task.call() accepts the `stream` option", "stream")
+
     asked = without_none(capability=options.get("capability"), agreement_id=options.get("agreement_id"))
     if isinstance(target, Deal | Mapping):
-        # A deal is a dict once it has been another task's input or output. TypeScript writes it in camel case.
+        # A deal becomes a dict when it is another task's input or output. TypeScript writes its keys in camel
+        # case.
         fields: Mapping[str, Any] = asdict(target) if isinstance(target, Deal) else target
         provider = fields.get("provider_agent_id") or fields.get("providerAgentId")
         agreement = fields.get("agreement_id") or fields.get("agreementId")
@@ -52,12 +55,14 @@ def callee_of(target: "Target | Typed", options: Mapping[str, Any], *, may_strea
                 "deal",
                 "agreement_id",
             )
-        name, task_type = agent_name(provider or fields), None
+        name = agent_name(provider or fields)
+        task_type = None
         asked = without_none(capability=fields.get("capability"), agreement_id=agreement) | asked
     else:
         name, task_type = resolve(target)
         if not _DID.fullmatch(str(name)):
-            # Released libraries know these targets by their names alone, and must find the same records.
+            # Released libraries identify these targets by name alone, and this release must find the same
+            # records.
             return Callee(name, task_type, options, name, digest(asked) if is_agent(str(name)) else None)
     return Callee(name, task_type, {**options, **asked}, f"{name}:{digest(asked)}")
 
@@ -73,7 +78,9 @@ def agent_name(agent: AgentTarget | Mapping[str, Any]) -> str:
 
 
 async def agent_id(api: Api, name: str) -> str:
-    """Looks a DID up. Callers do so only as they send a request, so that a replay does not depend on it."""
+    """Resolves a DID to an agent id. Callers do this only when they send a request, so a replay never depends
+    on it.
+    """
     if not _DID.fullmatch(name):
         return name
     try:

@@ -28,7 +28,7 @@ class Transfers:
     task_id: str | None = None
 
     async def upload(self, data: FileData, name: str | None, media_type: str | None) -> StoredFile:
-        # Half of a surrogate pair has no UTF-8.
+        # The round trip replaces unpaired surrogates, which cannot be encoded as UTF-8.
         name = name_of(data, name).encode("utf-16", "surrogatepass").decode("utf-16", "replace")
         media_type = media_type or media_type_of(name)
         if not (media_type.isascii() and media_type.isprintable()):
@@ -36,10 +36,12 @@ class Transfers:
                 f"{media_type!r} is not a valid media type: use a value such as application/pdf",
                 "invalid_payload",
             )
+
         async with opened(data) as content:
             file = await self.api.upload(
                 "/api/v1/files", content, media_type.strip(), name=name, task_id=self.task_id
             )
+
         return {
             "type": "file",
             "id": file["id"],

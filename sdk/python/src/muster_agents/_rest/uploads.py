@@ -1,4 +1,4 @@
-"""What is to be uploaded, as content that has a size and can be sent again."""
+"""Turns the data to upload into content that has a known size and can be sent again after a failure."""
 
 import asyncio
 import functools
@@ -38,7 +38,7 @@ class Content:
     size: int
 
     async def pieces(self) -> AsyncGenerator[bytes, None]:
-        """From the first byte."""
+        """Yields the content in chunks, starting from the first byte on every call."""
         self.file.seek(0)
         left = self.size
         while left:
@@ -66,7 +66,7 @@ def name_of(data: FileData, given: str | None) -> str:
 
 @asynccontextmanager
 async def opened(data: FileData) -> AsyncIterator[Content]:
-    """A stream is first written to a temporary file."""
+    """Opens the data for upload. A stream is first copied to a temporary file."""
     with ExitStack() as files:
         if isinstance(data, str):
             data = data.encode()
@@ -75,9 +75,10 @@ async def opened(data: FileData) -> AsyncIterator[Content]:
             yield Content(io.BytesIO(content), len(content))
             return
         if isinstance(data, os.PathLike):
-            data = file = files.enter_context(await in_thread(functools.partial(io.FileIO, data)))
+            file = files.enter_context(await in_thread(functools.partial(io.FileIO, data)))
+            data = file
             found = os.fstat(file.fileno())
-            # A pipe has no size, and a file of /proc has 0.
+            # A pipe has no size, and a file in /proc reports 0, so both are copied like streams.
             if stat.S_ISREG(found.st_mode) and found.st_size:
                 yield Content(file, found.st_size)
                 return
@@ -87,7 +88,7 @@ async def opened(data: FileData) -> AsyncIterator[Content]:
 
 
 async def _copy(stream: Any, spool: IO[bytes]) -> None:
-    # An open file is iterated by lines, which may be of any length.
+    # `read` is preferred, because iterating over an open file yields lines, which can be of any length.
     if asyncio.iscoroutinefunction(getattr(stream, "read", None)):
         while piece := await stream.read(_PIECE_BYTES):
             await asyncio.to_thread(spool.write, piece)

@@ -1,4 +1,4 @@
-"""Amounts of money. The library computes with integer millionths, and shows decimal strings."""
+"""Amounts of money. The library computes with integer millionths (micros), and exposes decimal strings."""
 
 import re
 from decimal import Decimal
@@ -11,7 +11,7 @@ _AMOUNT = re.compile(r"([0-9]{1,13})(?:\.([0-9]{1,6})0*)?")
 
 
 def micros_of(amount: object, what: str = "an amount", error: type[Exception] = Fatal) -> int:
-    """Raises `error` instead of rounding."""
+    """Converts an amount to millionths. Raises `error` if it is invalid or would have to be rounded."""
     text = format(Decimal(str(amount)), "f") if isinstance(amount, float | Decimal) else str(amount)
     if match := _AMOUNT.fullmatch(text):
         micros = int(match[1] + (match[2] or "").ljust(6, "0"))
@@ -24,6 +24,6 @@ def micros_of(amount: object, what: str = "an amount", error: type[Exception] = 
 
 
 def format_amount(micros: int) -> str:
-    """Writes an amount as the server does."""
+    """Formats millionths as a decimal string, in the same way as the server."""
     whole, fraction = divmod(micros, _MICROS_PER_UNIT)
     return f"{whole}.{fraction:06}".rstrip("0") if fraction else str(whole)

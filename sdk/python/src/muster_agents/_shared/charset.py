@@ -1,4 +1,6 @@
-"""Decodes text by its byte order mark, then its declared charset, then as UTF-8, and then as Windows-1252."""
+"""Decodes text. It tries the byte order mark, then the declared charset, then UTF-8, and finally
+Windows-1252.
+"""
 
 import codecs
 import re
@@ -7,7 +9,8 @@ from encodings.aliases import aliases
 
 _MARKS = {codecs.BOM_UTF8: "utf_8_sig", codecs.BOM_UTF16_LE: "utf_16", codecs.BOM_UTF16_BE: "utf_16"}
 _CHARSET = re.compile(r""";\s*charset\s*=\s*["']?([\w.:-]+)""")
-# Browsers and the other libraries read these labels as the larger encodings that Windows saves under them.
+# Browsers and the other Muster libraries treat these labels as the larger encodings that Windows means by
+# them.
 _WEB_MEANINGS = {
     "latin_1": "cp1252",
     "iso8859_1": "cp1252",
@@ -24,7 +27,8 @@ _WEB_MEANINGS = {
     "gbk": "gb18030",
     "utf_16": "utf_16_le",
 }
-# A sender must not select a codec such as unicode_escape. ASCII is ignored, as programs declare it for any content.
+# Only these encodings can be declared, so that a sender cannot select a codec such as unicode_escape. ASCII
+# is missing on purpose, because programs declare it for any content.
 _WEB_ENCODING = re.compile(
     r"utf_16_[lb]e|cp(125\d|866|874|932|949|950)|iso8859_\d\d?|koi8_[ru]|mac_roman|gb18030|big5hkscs|(euc|iso2022)_jp"
 )
@@ -36,12 +40,16 @@ def _encoding_of(content: bytes, media_type: str) -> str:
     for mark, encoding in _MARKS.items():
         if content.startswith(mark):
             return encoding
-    label = match[1].replace("-", "_") if (match := _CHARSET.search(media_type.lower())) else ""
+
+    match = _CHARSET.search(media_type.lower())
+    label = match[1].replace("-", "_") if match else ""
     name = aliases.get(label, label)
     declared = _WEB_MEANINGS.get(name, name)
     if declared == "cp1252":
         return declared
-    for encoding in [declared, "utf_8"] if _WEB_ENCODING.fullmatch(declared) else ["utf_8"]:
+
+    candidates = [declared, "utf_8"] if _WEB_ENCODING.fullmatch(declared) else ["utf_8"]
+    for encoding in candidates:
         with suppress(UnicodeError, LookupError):
             content.decode(encoding)
             return encoding
@@ -49,8 +57,11 @@ def _encoding_of(content: bytes, media_type: str) -> str:
 
 
 def decode_text(content: bytes, media_type: str = "", bytes_max: int | None = None) -> str:
-    """The whole content decides the encoding, because its first `bytes_max` may end within a character."""
-    encoding, wanted = _encoding_of(content, media_type), content[:bytes_max]
+    """Decodes the first `bytes_max` bytes. All bytes decide the encoding, because the prefix may split a
+    character.
+    """
+    encoding = _encoding_of(content, media_type)
+    wanted = content[:bytes_max]
     if encoding == "cp1252":
         return wanted.decode("latin_1").translate(_WINDOWS_1252)
     return wanted.decode(encoding, "replace")

@@ -13,7 +13,8 @@ def pin_class_paths(module_name: str, stored_name: str) -> None:
 
     Call it at the end of the module, and never change a released `stored_name`.
     """
-    module = sys.modules[stored_name] = sys.modules[module_name]
+    module = sys.modules[module_name]
+    sys.modules[stored_name] = module
     for value in vars(module).values():
         if isinstance(value, type) and value.__module__ == module_name:
             value.__module__ = stored_name

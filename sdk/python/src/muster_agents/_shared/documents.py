@@ -101,7 +101,7 @@ class Child(TaskSummary, total=False):
 
 
 class TaskRequest(TypedDict, total=False):
-    """Creates a task or a turn. It also carries the caller's options."""
+    """The request that creates a task or a turn. It also has the caller's options, which are not listed here."""
 
     key: str
     capability: str

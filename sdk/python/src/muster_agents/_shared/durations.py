@@ -1,4 +1,4 @@
-"""Reads durations such as "15m". It follows the cases of sdk/tests/spellings.json, as the commands do."""
+"""Parses durations such as "15m". Like Muster's commands, it follows the cases in sdk/tests/spellings.json."""
 
 import re
 from fractions import Fraction
@@ -23,7 +23,7 @@ _MISLEADING = {
 
 
 def parse_ms(typed: str) -> int:
-    """A number without a unit is seconds. Raises a `ValueError` that says what to write."""
+    """Returns milliseconds. A number without a unit means seconds. Raises a `ValueError` that suggests a fix."""
     text = " ".join(typed.split())
     for pattern, reason in _MISLEADING.items():
         if re.search(pattern, text):

@@ -1,4 +1,4 @@
-"""Turns values into plain JSON for other programs."""
+"""Converts values into plain JSON that other programs can read, and validates values before they are sent."""
 
 import base64
 import dataclasses
@@ -15,7 +15,8 @@ from .errors import Fatal
 
 T = TypeVar("T")
 
-# The server takes JSON of 64 levels by default, and a request puts up to five around a value.
+# By default, the server accepts JSON that is nested 64 levels deep. A request adds up to five levels around a
+# value.
 _LEVELS_MAX = 59
 _SURROGATE = re.compile(r"[\ud800-\udfff]")
 
@@ -38,7 +39,7 @@ _KEPT = (
 
 
 def is_model(cls: type) -> bool:
-    """Of pydantic, which the library does not import."""
+    """Returns whether the class is a Pydantic model, without importing Pydantic."""
     return hasattr(cls, "model_dump")
 
 
@@ -51,6 +52,7 @@ def plain_form(value: Any) -> Any:
         return value.model_dump(mode="json")
     if dataclasses.is_dataclass(type(value)):
         return {field.name: getattr(value, field.name) for field in dataclasses.fields(value)}
+
     match value:
         case date() | time():
             return value.isoformat()
@@ -63,7 +65,7 @@ def plain_form(value: Any) -> Any:
         case enum.Enum():
             return value.value
         case set() | frozenset():
-            # Sorted, since a call is recognised by its input.
+            # The items are sorted, because a replay recognises a call by the hash of its input.
             return sorted(
                 value, key=lambda item: (item, "") if isinstance(item, int | float) else (0, repr(item))
             )
@@ -74,7 +76,7 @@ _PLAIN = json.JSONEncoder(allow_nan=False, default=plain_form)
 
 
 def to_json(value: Any) -> Any:
-    """The value as another program gets it from the server."""
+    """Returns the value as another program would receive it from the server."""
     return json.loads(_PLAIN.encode(value))
 
 
@@ -87,17 +89,24 @@ def checked_json(what: str, value: Any) -> Any:
 
 
 def checked_depth(what: str, value: T) -> T:
-    """For plain JSON that is sent later or with other work, where a refusal would not reach the handler."""
+    """Checks the nesting of JSON that is sent later or in a batch, where the server's error would miss the
+    handler.
+    """
     level: list[Any] = [value]
     for _ in range(_LEVELS_MAX + 1):
-        if not (outer := [item for item in level if isinstance(item, dict | list)]):
+        outer = [item for item in level if isinstance(item, dict | list)]
+        if not outer:
             return value
-        level = [inner for item in outer for inner in (item.values() if isinstance(item, dict) else item)]
+        level = []
+        for item in outer:
+            level += item.values() if isinstance(item, dict) else item
     raise Fatal(f"{what} must not nest deeper than {_LEVELS_MAX} levels")
 
 
 def checked_name(name: str) -> str:
-    """The server refuses such a name only when it is stored, which would fail the task."""
+    """Rejects an invalid name early. The server would only reject it when storing it, which would fail the
+    task.
+    """
     if _SURROGATE.search(name):
         raise Fatal(f"the name {name!r} is not valid Unicode, because it has an unpaired surrogate")
     return name

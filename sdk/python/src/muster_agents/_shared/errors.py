@@ -99,7 +99,9 @@ class TimedOut(TimeoutError):
 
 
 class ReplayDiverged(Fatal):
-    """The replay cannot be sure which record an operation has. The task fails, even if the handler catches this."""
+    """A replay cannot safely match an operation to its record. The task fails even if the handler catches
+    this.
+    """
 
 
 class NoDeal(Fatal):
@@ -110,15 +112,19 @@ class NoDeal(Fatal):
 
 
 class ChildFailed(TaskFailed, Fatal):
-    """Fatal unless it is caught, since another try would find the same child."""
+    """A child task failed. Unless it is caught, the parent fails too, because another try would find the same
+    child.
+    """
 
 
 class TypeMismatch(TaskFailed, Fatal):
-    """An input or output does not fit its declared type. `details` has the `field`."""
+    """An input or output does not match its declared type. `details` names the `field`."""
 
 
 def failure_of_exit(error: SystemExit) -> RuntimeError:
-    """Returns an ordinary exception in place of one that would end the event loop, and all other tasks with it."""
+    """Returns an ordinary exception to raise instead of `SystemExit`, which would end the event loop and all
+    tasks.
+    """
     return RuntimeError(
         f"the code called sys.exit() or raised SystemExit({printable(error)}): return a value or raise an "
         "ordinary exception instead"
@@ -126,7 +132,9 @@ def failure_of_exit(error: SystemExit) -> RuntimeError:
 
 
 def make_fatal(error: Exception) -> None:
-    """Lets a framework's error fail the task without another try. A handler can still catch it by its own class."""
+    """Makes an existing error also a `Fatal`, so the task gets no further try. It can still be caught by its
+    class.
+    """
     own = type(error)
     if not isinstance(error, Fatal):
         error.__class__ = type(own.__name__, (own, Fatal), {"__module__": own.__module__})
@@ -134,7 +142,10 @@ def make_fatal(error: Exception) -> None:
 
 @contextmanager
 def refusals_as_fatal() -> Iterator[None]:
-    """Around a request that Muster would refuse in every try. It goes outside the step, to cover a replay too."""
+    """Makes the server's permanent errors fatal, because every try would get the same error.
+
+    Use it outside the step, so that it also covers an error that a replay raises from the step's record.
+    """
     try:
         yield
     except MusterError as error:
@@ -152,6 +163,7 @@ def printable(value: object) -> str:
 
 
 def describe(error: BaseException, step: str | None = None) -> TaskError:
+    """Converts an exception into the error document that the server stores."""
     name = "replay_diverged" if isinstance(error, ReplayDiverged) else type(error).__name__
     if isinstance(error, MusterError) and not isinstance(error, TaskFailed):
         step = step or error.details.get("step")
@@ -168,9 +180,9 @@ def describe(error: BaseException, step: str | None = None) -> TaskError:
 
 
 def error_class(status: int, code: str) -> type[MusterError]:
-    if (
-        status in (408, 429) or status >= 500 or code == "idempotency_pending"
-    ) and code != "agent_unavailable":
+    """Returns the exception class for an HTTP status and the server's error code."""
+    is_temporary = status in (408, 429) or status >= 500 or code == "idempotency_pending"
+    if is_temporary and code != "agent_unavailable":
         return Unavailable
     if code == "task_ended":
         return Conflict

@@ -1,4 +1,6 @@
-"""A file as JSON: how it names a stored file, and how it gets into a message or an input. It does no I/O."""
+"""The JSON representation of files: references to stored files, and files in messages and inputs. It does no
+I/O.
+"""
 
 import re
 from collections.abc import Mapping, Sequence
@@ -7,7 +9,7 @@ from typing import Any, Literal
 from .media_types import UNKNOWN_TYPE
 
 try:
-    # Before Python 3.12, pydantic takes only this one in a model's field.
+    # Before Python 3.12, Pydantic only accepts this version of TypedDict in a model's field.
     from typing_extensions import TypedDict
 except ImportError:
     from typing import TypedDict
@@ -69,7 +71,7 @@ def url_of(file: FileLike) -> str:
 
 
 def id_of(file: FileLike) -> str | None:
-    """None unless Muster stores the file."""
+    """Returns the id of a stored file, or None if Muster does not store the file."""
     url = url_of(file)
     named = file if isinstance(file, str) else str(file.get("file_id"))
     found = _REFERENCE.fullmatch(url) or _ID.fullmatch(named) or _SIGNED.fullmatch(url)
@@ -77,17 +79,21 @@ def id_of(file: FileLike) -> str | None:
 
 
 def without_signatures(text: str) -> str:
-    """With references in place of signed addresses, which differ in each replay."""
+    """Replaces signed download URLs, which differ in each replay, with references to their files."""
     return _SIGNED.sub(reference_to(r"\1"), text) if "?expires=" in text else text
 
 
 def identity_of(input: Any, files: Files | None) -> Any:
-    """What a replay recognises a child by. Children with one text and other files must not be taken for each other."""
+    """Returns the value by which a replay recognises a child. Children with the same text may differ in their
+    files.
+    """
     return [input, [url_of(file) for file in files]] if files else input
 
 
 def part_of(file: Mapping[str, Any]) -> dict[str, Any]:
-    """A part's `id` means something else than a file's: parts with the same one are joined."""
+    """Converts a file into a stream part. The file's `id` is dropped, because parts with the same `id` are
+    merged.
+    """
     if not isinstance(file, Mapping):
         raise TypeError("`files` must be a list of file dicts, such as the results of upload()")
     fields = {name: value for name, value in file.items() if name != "id"}
@@ -95,7 +101,7 @@ def part_of(file: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def files_of(input: Any) -> list[TaskFile]:
-    """Those of a turn's message, and not of its context."""
+    """Returns the files in a task's input. For a turn, only its message is searched, and not its context."""
     match input:
         case {"text": str(), "message": {"parts": list(parts)}}:
             return _files_in(parts)
@@ -103,14 +109,18 @@ def files_of(input: Any) -> list[TaskFile]:
 
 
 def _files_in(value: Any) -> list[TaskFile]:
-    """The references and `file` parts anywhere in a value."""
+    """Returns the file references and `file` parts anywhere in a value."""
     if isinstance(value, list):
         return [file for item in value for file in _files_in(item)]
     if not isinstance(value, dict):
         return []
-    url, name, media_type = value.get("url"), value.get("name"), value.get("media_type")
+
+    url = value.get("url")
+    name = value.get("name")
+    media_type = value.get("media_type")
     if not isinstance(url, str) or not (value.get("type") == "file" or referenced_id(url)):
         return _files_in(list(value.values()))
+
     file: TaskFile = {
         "type": "file",
         "url": url,
@@ -118,7 +128,9 @@ def _files_in(value: Any) -> list[TaskFile]:
         "media_type": media_type if isinstance(media_type, str) else UNKNOWN_TYPE,
     }
     if id := id_of(value):
-        file["id"], file["url"] = id, reference_to(id)
+        file["id"] = id
+        file["url"] = reference_to(id)
+
     if isinstance(value.get("size"), int):
         file["size"] = value["size"]
     return [file]

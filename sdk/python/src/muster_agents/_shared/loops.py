@@ -7,7 +7,7 @@ import sys
 import threading
 from typing import Any
 
-# By process id, because a forked process has none of its parent's threads.
+# The loops are stored by process id, because a forked process has none of its parent's threads.
 _loops: dict[int, asyncio.AbstractEventLoop] = {}
 
 
@@ -22,7 +22,7 @@ def background_loop() -> asyncio.AbstractEventLoop:
 
 
 def adapt_to_gevent() -> bool:
-    """Call it before a loop runs. Returns whether gevent has patched threads."""
+    """Prepares for gevent, and returns whether it has patched threads. Call this before an event loop runs."""
     monkey = sys.modules.get("gevent.monkey")
     if not monkey or not monkey.is_module_patched("threading"):
         return False
@@ -41,7 +41,11 @@ def _start(loop: asyncio.AbstractEventLoop) -> None:
 
 @functools.cache
 def _keep_running_loop_per_greenlet(_hub: object) -> None:
-    """Otherwise all greenlets of this hub would seem to run in the loop, and Django would refuse their queries."""
+    """Makes asyncio's running loop local to each greenlet.
+
+    Otherwise, all greenlets of this hub would seem to run inside the loop, and Django would reject their
+    queries.
+    """
 
     def on_switch(event: str, greenlets: tuple[Any, Any]) -> None:
         origin, target = greenlets

@@ -1,4 +1,4 @@
-"""The records with which agents find, hire and pay each other."""
+"""The public types with which agents find, hire and pay each other."""
 
 from dataclasses import dataclass
 from typing import Literal, TypedDict

@@ -1,4 +1,6 @@
-"""A file's media type by its name. The three libraries have this table, so that no machine's own decides."""
+"""Maps file extensions to media types. All three libraries have this table, so the result never depends on
+the OS.
+"""
 
 UNKNOWN_TYPE = "application/octet-stream"
 _BY_ENDING = {

@@ -1,4 +1,4 @@
-"""Wakes those who wait for a change."""
+"""Wakes the coroutines that wait for a change."""
 
 import asyncio
 import time
@@ -11,10 +11,10 @@ def _resolve(waiter: asyncio.Future[bool], was_notified: bool) -> None:
 
 
 class Notifier:
-    """Unlike `asyncio.Condition` it needs no lock, so plain functions can notify."""
+    """Like `asyncio.Condition`, but without a lock, so that synchronous functions can notify."""
 
     def __init__(self) -> None:
-        # How often it has notified.
+        # The number of notifications so far.
         self.count = 0
         self._waiters: set[asyncio.Future[bool]] = set()
 
@@ -24,7 +24,7 @@ class Notifier:
             _resolve(self._waiters.pop(), True)
 
     async def wait(self, seconds: float | None = None) -> bool:
-        """Returns False if the time ran out first."""
+        """Waits for the next notification. Returns False if the timeout expires first."""
         loop = asyncio.get_running_loop()
         waiter: asyncio.Future[bool] = loop.create_future()
         self._waiters.add(waiter)
@@ -37,7 +37,9 @@ class Notifier:
                 timer.cancel()
 
     async def until(self, condition: Callable[[], object], seconds: float | None = None) -> None:
-        """Gives up after so many seconds."""
+        """Waits until the condition holds after a notification, or until the timeout expires."""
         end = None if seconds is None else time.monotonic() + seconds
-        while not condition() and await self.wait(end and end - time.monotonic()):
-            pass
+        while not condition():
+            remaining = None if end is None else end - time.monotonic()
+            if not await self.wait(remaining):
+                return

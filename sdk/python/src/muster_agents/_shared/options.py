@@ -1,4 +1,4 @@
-"""The options of a task and of a turn, by the names that the API has for them."""
+"""The options of tasks, turns and schedules. They have the same names as in the REST API."""
 
 import difflib
 import functools
@@ -225,12 +225,13 @@ class ScheduleOptions(_Common, total=False):
 
 
 _NAMES = {"task": TaskOptions.__optional_keys__, "turn": TurnOptions.__optional_keys__}
-# The parameters that stand beside these options, and may be what was meant.
+# The ordinary parameters of the methods that take these options. A misspelled option may have meant one of
+# them.
 _PARAMETERS = ("answers", "conversation", "id", "input", "limit", "target", "user")
 
 
 def warn_of_unknown(kind: str, names: Iterable[str]) -> None:
-    """`kind` is "task" or "turn". An unknown option is no error, since a newer server may know it."""
+    """Warns of unknown options, which a newer server may support. `kind` is "task" or "turn"."""
     for name in names:
         if name not in _NAMES[kind]:
             _warn_once(kind, name)

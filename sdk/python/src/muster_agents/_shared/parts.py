@@ -1,11 +1,11 @@
-"""The parts of a task's output, as dicts that their `type` tells apart."""
+"""The parts of a task's output stream. Each part is a dict, and its `type` field says which kind it is."""
 
 from collections.abc import Mapping
 from typing import Any, Literal, TypedDict
 
 from .values import Object
 
-# Python 3.10 lacks NotRequired, so the optional fields of a part are in its base.
+# Python 3.10 lacks NotRequired, so the optional fields of each part are in a base class.
 
 
 class _Common(TypedDict, total=False):

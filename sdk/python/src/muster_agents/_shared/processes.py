@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from contextlib import suppress
 from subprocess import DEVNULL, CompletedProcess
 
-# This is shorter than the time that a worker gives a stopped handler to unwind.
+# This is shorter than the time that a worker gives a stopped handler to exit.
 _TERMINATE_SECONDS = 2
 _LAST_OUTPUT_SECONDS = 1
 _OUTPUT_BYTES_MAX = 16 * 1024 * 1024
@@ -57,11 +57,13 @@ async def run_process(
     If the program prints more than 16 MiB, it is terminated and the call raises `OverflowError`.
     """
     arguments = [os.fspath(part) for part in command]
-    # A new session also keeps the terminal's Ctrl-C from the program, so that a draining worker can let it finish.
+    # A new session also hides the terminal's Ctrl-C from the program, so that a draining worker can let it
+    # finish.
     process, output = await asyncio.get_running_loop().subprocess_exec(
         _Output, *arguments, cwd=cwd, env=env, stdin=DEVNULL, start_new_session=True
     )
     output.closed.add_done_callback(lambda _: process.close())
+
     try:
         await asyncio.wait([output.exited, output.overflowed], return_when=asyncio.FIRST_COMPLETED)
         # A process that the program has left in the background keeps the pipes open.
@@ -76,6 +78,7 @@ async def run_process(
         finally:
             _signal_group(process, force=True)
         raise
+
     result = CompletedProcess(command, code, output.take(1), output.take(2))
     if check:
         result.check_returncode()

@@ -15,14 +15,18 @@ def run_into(result: futures.Future[T], function: Callable[[], T]) -> None:
         try:
             result.set_result(function())
         except StopIteration:
-            # A future of asyncio refuses it, and would never resolve.
+            # An asyncio future rejects StopIteration, and would then never resolve.
             result.set_exception(RuntimeError("the function raised StopIteration"))
         except BaseException as error:
             result.set_exception(error)
 
 
 async def in_thread(function: Callable[[], T], on_exit: Callable[[], None] = lambda: None) -> T:
-    """Not `to_thread`, whose pool is smaller than a worker's slots and keeps the process from ending."""
+    """Runs a function in a new daemon thread.
+
+    `asyncio.to_thread` is not used, because its pool is smaller than a worker's slots, and keeps the process
+    from exiting.
+    """
     result: futures.Future[T] = futures.Future()
     result.add_done_callback(lambda _: on_exit())
     threading.Thread(
@@ -53,7 +57,9 @@ def block_on(loop: asyncio.AbstractEventLoop, awaitable: Awaitable[T]) -> T:
 
 
 def iterate_on(loop: asyncio.AbstractEventLoop, items: AsyncGenerator[T, None]) -> Iterator[T]:
-    """If the caller stops early, the loop closes the generator once it is unreachable."""
+    """Iterates an async generator from another thread. If the caller stops early, the loop closes the
+    generator.
+    """
 
     async def next_item() -> T | None:
         return await anext(items, None)

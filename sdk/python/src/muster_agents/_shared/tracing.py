@@ -1,4 +1,6 @@
-"""Carries an OpenTelemetry trace from caller to handler in the task's metadata, if that package is installed."""
+"""Passes an OpenTelemetry trace from the caller to the handler in the task's metadata, if OpenTelemetry is
+installed.
+"""
 
 from contextlib import AbstractContextManager, nullcontext
 from typing import Any
@@ -18,7 +20,9 @@ def with_trace(metadata: Any) -> Any:
     carrier: dict[str, str] = {}
     if _IS_INSTALLED and isinstance(metadata, dict | None):
         TraceContextTextMapPropagator().inject(carrier)
-    return carrier | (metadata or {}) if carrier else metadata
+    if not carrier:
+        return metadata
+    return carrier | (metadata or {})
 
 
 def handler_span(task: TaskView) -> AbstractContextManager[object]:

@@ -1,4 +1,4 @@
-"""JSON and durations, as they go to the server."""
+"""Helpers for the JSON values, hashes, durations and times that are sent to the server."""
 
 import hashlib
 import json
@@ -14,19 +14,19 @@ Object = dict[str, Any]
 Duration = float | timedelta | str
 """A number of seconds, a `timedelta`, or a string such as "15m"."""
 
-# How far a test has moved the clock.
+# How far the test kit has moved the clock forward.
 skipped_ms = 0
 
 _ENCODER = json.JSONEncoder(ensure_ascii=False, allow_nan=False, separators=(",", ":"))
 
 
 def encode(value: Any) -> bytes:
-    # Half of a surrogate pair has no UTF-8, and Python's escape for it is also JSON's.
+    # An unpaired surrogate cannot be encoded as UTF-8. Python's backslash escape for it is also valid JSON.
     return _ENCODER.encode(value).encode(errors="backslashreplace")
 
 
 def copy_json(value: Any) -> Any:
-    """The value as it would come back from the server."""
+    """Returns the value as it would come back from the server."""
     return json.loads(encode(value))
 
 
@@ -57,8 +57,8 @@ def now_ms() -> int:
 
 
 def ms_of(text: str) -> int:
-    """One of the server's times, in Unix milliseconds."""
-    # Python 3.10 reads no "Z".
+    """Converts one of the server's timestamps into Unix milliseconds."""
+    # Python 3.10 cannot parse the suffix "Z".
     return round(datetime.fromisoformat(text.replace("Z", "+00:00")).timestamp() * 1000)
 
 

@@ -1,4 +1,6 @@
-"""Turns the values of a declared type into JSON and back: with `_shapes`, or else with pydantic."""
+"""Converts the values of a declared type to and from JSON, with shapes.py if possible and otherwise with
+Pydantic.
+"""
 
 import dataclasses
 import json
@@ -14,17 +16,19 @@ class Codec(Protocol):
     schema: Object
 
     def read(self, value: Any) -> Any:
-        """Raises `Misfit`."""
+        """Converts JSON into a value of the type, or raises `ShapeMismatch`."""
 
     def write(self, value: Any) -> Any:
-        """Raises `TypeError` or `ValueError`. The value may be of another type, which only `read` finds."""
+        """Converts a value into JSON, or raises `TypeError` or `ValueError`. Only `read` detects a wrong
+        type.
+        """
 
     def changed_field(self, value: Any, form: Any) -> str | None:
-        """The field of a value that a reader of its JSON form would get differently."""
+        """Returns the name of a field whose value would change on the way through JSON, or None."""
 
 
 def codec_of(annotation: Any, what: str) -> Codec:
-    """Raises `TypeError` for a type that cannot be checked."""
+    """Returns the codec for a type. Raises `TypeError` if the type cannot be validated."""
     try:
         return _StandardCodec(annotation)
     except TypeError as unsupported:
@@ -38,12 +42,13 @@ def codec_of(annotation: Any, what: str) -> Codec:
 
 
 def check_classes(codec: Codec, value: Any, form: Any) -> None:
-    """Raises `Misfit` if a member of a union would be read from its JSON form as another member."""
+    """Raises `ShapeMismatch` if a member of a union would be decoded from its JSON as a different member."""
     definitions = codec.schema.get("$defs", {})
     declared = {*definitions, *(definition.get("title") for definition in definitions.values())}
 
     def compare(sent: Any, read: Any, path: FieldPath) -> None:
-        own, other = type(sent).__name__, type(read).__name__
+        own = type(sent).__name__
+        other = type(read).__name__
         if own in declared and other in declared and own != other and not isinstance(sent, type(read)):
             raise Misfit(
                 path,
@@ -96,7 +101,7 @@ class _PydanticCodec:
 
     def read(self, value: Any) -> Any:
         try:
-            # From the text, since a strict model takes a date or a tuple in JSON's form only there.
+            # A strict model only accepts the JSON format of a date or a tuple if it validates JSON text.
             return self._adapter.validate_json(encode(value))
         except self._error as error:
             first = error.errors()[0]
@@ -104,16 +109,19 @@ class _PydanticCodec:
 
     def write(self, value: Any) -> Any:
         form = to_json(self._dump(value, "json"))
-        # A set of models has no form in Python.
+        # A set of models cannot be dumped in Python mode, because dicts are not hashable.
         with suppress(TypeError):
             _sort_sets(form, self._dump(value, "python"))
         return form
 
     def changed_field(self, value: Any, form: Any) -> str | None:
-        """A `SecretStr` is written as stars, and a validator may change a field a second time."""
+        """Finds fields such as a `SecretStr`, which is written as asterisks, or one that a validator changes
+        again.
+        """
         if is_model(type(value)):
             with suppress(Misfit, TypeError):
-                sent, read = self._dump(value, "python"), self._dump(self.read(form), "python")
+                sent = self._dump(value, "python")
+                read = self._dump(self.read(form), "python")
                 if isinstance(sent, dict) and isinstance(read, dict):
                     return next((str(name) for name in sent if _differ(sent[name], read.get(name))), None)
         return None
@@ -123,14 +131,16 @@ class _PydanticCodec:
 
 
 def _differ(sent: Any, read: Any) -> bool:
-    """A field of type `Any` comes back as plain JSON, which counts as the same."""
+    """Compares two values as JSON, because a field of type `Any` comes back as plain JSON."""
     with suppress(TypeError, ValueError):
         return bool(to_json(sent) != to_json(read))
     return bool(sent != read)
 
 
 def _path_in(value: Any, location: FieldPath, is_missing: bool) -> FieldPath:
-    """Without the names of a union's members, which pydantic has among those of the fields."""
+    """Returns Pydantic's error location without the names of union members, which it mixes with the field
+    names.
+    """
     path: list[str | int] = []
     for name in location[:-1] if is_missing else location:
         if isinstance(value, dict | list):
@@ -141,7 +151,9 @@ def _path_in(value: Any, location: FieldPath, is_missing: bool) -> FieldPath:
 
 
 def _sort_sets(form: Any, value: Any) -> None:
-    """A call is recognised by its input, and the order of a set differs from process to process."""
+    """Sorts the lists that came from sets. A replay recognises a call by its input, and the order of a set
+    varies.
+    """
     if isinstance(form, list) and isinstance(value, set | frozenset):
         form.sort(key=json.dumps)
     elif isinstance(form, list) and isinstance(value, list | tuple):

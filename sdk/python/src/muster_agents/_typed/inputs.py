@@ -1,4 +1,6 @@
-"""Where a typed input is among what a worker gets. The three libraries have the same rules."""
+"""Wraps a typed input for sending, and finds it in what a worker receives. All three libraries use these
+rules.
+"""
 
 import json
 from collections.abc import Callable
@@ -15,13 +17,18 @@ def as_message(input: Any) -> Object:
 
 
 def as_task_input(input: Any, has_options: bool) -> Any:
-    """The input itself, or a message with it if it would be misread or would get the options among its fields."""
+    """Returns the input, wrapped in a message if a worker would misread it or the options would mix with its
+    fields.
+    """
     is_ambiguous = _is_message(input) or (_is_text(input) and _json_in(input["text"]) is not None)
     return {"message": as_message(input)} if is_ambiguous or has_options else input
 
 
 def as_scheduled_input(input: Any, *, is_typed: bool, has_options: bool) -> Any:
-    """A form that is read alike in a plain task and in a schedule's turn, where only a text keeps its options."""
+    """Encodes the input so that it reads the same in a plain task and in a scheduled turn.
+
+    In a scheduled turn, only a text input can have options.
+    """
     if is_typed and isinstance(input, dict | list) and (has_options or _is_message(input) or _is_text(input)):
         return json.dumps(input, ensure_ascii=False)
     if has_options and not (isinstance(input, str) or _is_text(input)):
@@ -34,16 +41,20 @@ def as_scheduled_input(input: Any, *, is_typed: bool, has_options: bool) -> Any:
 
 
 def find_input(given: Any, read: Callable[[Any], Any]) -> Any:
-    """A turn has its input in its first `data` part, and a person may have typed it as text."""
+    """Decodes the typed input with `read`. In a turn, it is the first `data` part, or text that a person typed."""
     is_message = _is_message(given)
-    for part in given["message"]["parts"] if is_message else ():
-        if isinstance(part, dict) and part.get("type") == "data":
-            return read(part.get("data"))
+    if is_message:
+        for part in given["message"]["parts"]:
+            if isinstance(part, dict) and part.get("type") == "data":
+                return read(part.get("data"))
+
     if not is_message and not _is_text(given):
         return read(given)
+
     text = given["text"] if isinstance(given.get("text"), str) else ""
     as_field = {"text": text} if is_message else given
     typed = _json_in(text)
+
     try:
         return read(as_field if typed is None else typed)
     except Misfit as misfit:
@@ -70,10 +81,10 @@ def _is_text(input: Any) -> bool:
 
 
 def _json_in(text: str) -> Any:
-    """None unless the text is an object or an array."""
+    """Parses the text if it is a JSON object or array, and otherwise returns None."""
     with suppress(ValueError, RecursionError):
         if isinstance(value := json.loads(text.lstrip("\ufeff")), dict | list):
-            # Python reads NaN and 1e999, which are no JSON.
+            # Python parses NaN and 1e999, which are not valid JSON values.
             json.dumps(value, allow_nan=False)
             return value
     return None

@@ -1,4 +1,7 @@
-"""Reads JSON as dataclasses and the other types of the standard library, and gives their JSON Schema."""
+"""Decodes JSON into dataclasses and other standard library types, and generates their JSON Schema.
+
+A `Shape` is the pair of a type's schema and its decoding function.
+"""
 
 import base64
 import collections.abc
@@ -22,7 +25,7 @@ FieldPath = tuple[str | int, ...]
 
 
 class Misfit(Exception):
-    """A value does not fit its type."""
+    """A JSON value does not match its declared type."""
 
     def __init__(self, path: FieldPath, reason: str) -> None:
         super().__init__(reason)
@@ -30,19 +33,19 @@ class Misfit(Exception):
 
     @property
     def field(self) -> str:
-        """As in `items[0].count`."""
+        """The path of the invalid field, as in `items[0].count`."""
         names = (f"[{name}]" if isinstance(name, int) else f".{name}" for name in self.path)
         return "".join(names).removeprefix(".")
 
 
 class Shape(NamedTuple):
     schema: Object
-    # Makes a value of the type from JSON, or raises `Misfit`.
+    # Converts JSON into a value of the type, or raises `ShapeMismatch`.
     read: Callable[[Any, FieldPath], Any]
 
 
 def _with_offset(text: str) -> str:
-    # Python 3.10 does not read the Z that JavaScript writes.
+    # Python 3.10 cannot parse the suffix "Z", which JavaScript writes.
     return text.replace("Z", "+00:00")
 
 
@@ -59,7 +62,8 @@ def _decimal(form: str | float) -> Decimal:
 
 
 _NUMBERS = (int, float)
-# A type's schema, its classes in JSON, and what makes it of those. The forms are those of `to_json`.
+# For each type: its schema, the Python classes of its JSON values, and the function that converts them. The
+# formats match those of `to_json`.
 _SCALARS: dict[Any, tuple[Object, tuple[type, ...], Callable[[Any], Any]]] = {
     type(None): ({"type": "null"}, (type(None),), lambda _: None),
     bool: ({"type": "boolean"}, (bool,), bool),
@@ -93,12 +97,12 @@ _ARRAYS: dict[Any, Callable[[Any], Any]] = {
 
 
 def shape_of(annotation: Any) -> Shape:
-    """Raises `TypeError` for a type that it cannot check in full."""
+    """Returns the shape of a type. Raises `TypeError` if the type cannot be fully validated."""
     builder = _Builder()
     schema, read = builder.shape(annotation)
     definitions = {name: shape.schema for name, shape in builder.records.items()}
     if "$ref" in schema:
-        # The MCP door makes a tool's arguments of the fields at the root.
+        # The root is inlined, because the MCP endpoint turns the root's fields into the arguments of a tool.
         name = schema["$ref"].rpartition("/")[2]
         is_recursive = encode(schema["$ref"]) in encode(definitions)
         own = {key: item for key, item in schema.items() if key != "$ref"}
@@ -138,14 +142,16 @@ def _choice(members: list[Any]) -> Shape:
 
 def _union(members: list[Shape]) -> Shape:
     def read(value: Any, path: FieldPath) -> Any:
-        fitting, misfits = [], []
+        fitting = []
+        misfits = []
         for member in members:
             try:
                 fitting.append(member.read(value, path))
             except Misfit as misfit:
                 misfits.append(misfit)
+
         if len(fitting) > 1 and isinstance(value, dict):
-            # A record ignores unknown fields, so one with fewer fields would also take a larger one's JSON.
+            # A record ignores unknown fields, so a small record also accepts the JSON of a larger one.
             return max(fitting, key=lambda record: len(value.keys() & to_json(record).keys()))
         if fitting:
             return next((item for item in fitting if type(item) is type(value)), fitting[0])
@@ -201,7 +207,9 @@ def _record(cls: type, fields: dict[str, Shape], required: list[str]) -> Shape:
 
 
 def _made(path: FieldPath, make: Callable[[], Any]) -> Any:
-    """A `__post_init__` may refuse its fields, and a set its items."""
+    """Calls a constructor. It can fail, because `__post_init__` may reject the fields and a set may reject
+    items.
+    """
     try:
         return make()
     except (ValueError, TypeError, AssertionError) as error:
@@ -209,19 +217,20 @@ def _made(path: FieldPath, make: Callable[[], Any]) -> Any:
 
 
 def _marker(annotation: Any) -> str:
-    """By its name, since it may be that of typing_extensions."""
+    """Returns a TypedDict field's qualifier. It is found by name, because it may come from typing_extensions."""
     name = getattr(typing.get_origin(annotation), "_name", "")
     return name if name in ("Required", "NotRequired", "ReadOnly") else ""
 
 
 class _Builder:
     def __init__(self) -> None:
-        # The dataclasses and typed dicts by their names in `$defs`.
+        # The shapes of the dataclasses and typed dicts, by their names in `$defs`.
         self.records: dict[str, Shape] = {}
         self._names: dict[type, str] = {}
 
     def shape(self, annotation: Any) -> Shape:
-        origin, arguments = typing.get_origin(annotation), typing.get_args(annotation)
+        origin = typing.get_origin(annotation)
+        arguments = typing.get_args(annotation)
         if annotation is Any or annotation is object:
             return Shape({}, lambda value, _: value)
         if origin is typing.Annotated and all(isinstance(note, str) for note in arguments[1:]):
@@ -250,6 +259,7 @@ class _Builder:
             return _scalar(cls)
         if issubclass(cls, enum.Enum) and not issubclass(cls, enum.Flag):
             return _choice(list(cls))
+
         is_record = dataclasses.is_dataclass(cls) or hasattr(cls, "__required_keys__")
         if not is_record or any(name.startswith(("__pydantic", "__get_pydantic")) for name in dir(cls)):
             raise TypeError(f"{cls.__name__} is not supported")
@@ -257,8 +267,9 @@ class _Builder:
             is_taken = cls.__name__ in self._names.values()
             self._names[cls] = f"{cls.__name__}-{len(self._names)}" if is_taken else cls.__name__
             self.records[self._names[cls]] = self._define(cls)
+
         name = self._names[cls]
-        # Looked up late, since a record may contain itself.
+        # The shape is looked up only when a value is read, because a record may contain itself.
         return Shape({"$ref": f"#/$defs/{name}"}, lambda value, path: self.records[name].read(value, path))
 
     def _define(self, cls: Any) -> Shape:
@@ -266,6 +277,7 @@ class _Builder:
             hints = typing.get_type_hints(cls, localns={cls.__name__: cls}, include_extras=True)
         except NameError as error:
             raise TypeError(f"in {cls.__name__}, {error}") from None
+
         if dataclasses.is_dataclass(cls):
             return self._dataclass(cls, hints)
         required = [
@@ -280,7 +292,9 @@ class _Builder:
         declared = dataclasses.fields(cls)
         if {field.name for field in declared} != inspect.signature(cls).parameters.keys():
             raise TypeError(f"the fields of {cls.__name__} do not match the parameters of its constructor")
-        fields, required = {}, []
+        fields = {}
+        required = []
+
         for field in declared:
             if type(field.default).__module__.startswith("pydantic"):
                 raise TypeError(f"the field {cls.__name__}.{field.name} needs pydantic for validation")

@@ -46,7 +46,7 @@ class TaskType(Generic[Input, Output]):
     @overload
     def __init__(self, capability: str, input: type[Input], output: object = ...) -> None: ...
 
-    # For a union or the like, which is no class.
+    # This overload is for types that are not classes, such as unions.
     @overload
     def __init__(self, capability: str, input: object, output: object = ...) -> None: ...
 
@@ -73,18 +73,19 @@ Typed: TypeAlias = """(
 )"""
 """A `TaskType`, or a registered handler that has a typed input."""
 
-# By the handler, and then by the capability. A bound method could not take them as an attribute.
+# The task types by handler and then by capability. They are not stored on the handler, because a bound method
+# cannot take attributes.
 _OF_HANDLERS: WeakKeyDictionary[object, dict[str, TaskType]] = WeakKeyDictionary()
 
 
 def remember(handler: object, task_type: TaskType) -> None:
-    # An object without a hash can still be a handler, though not a target.
+    # An unhashable object can still be a handler, but it cannot be used as a target.
     with suppress(TypeError):
         _OF_HANDLERS.setdefault(handler, {})[task_type.capability] = task_type
 
 
 def resolve(target: str | Typed) -> tuple[str, TaskType | None]:
-    """A target's name, and its type if it has one."""
+    """Returns a target's name, and its task type if it has one."""
     if isinstance(target, TaskType):
         return target.capability, target
     if not callable(target):
@@ -99,12 +100,15 @@ def resolve(target: str | Typed) -> tuple[str, TaskType | None]:
 
 
 def encode_input(task_type: TaskType, input: Any) -> Any:
-    """The worker checks it, since only the worker's type counts."""
+    """Converts an input to JSON. Only the worker validates it, because the worker's type is the one that
+    counts.
+    """
     try:
         form = task_type._input.write(input)
         check_classes(task_type._input, input, form)
     except (Misfit, TypeError, ValueError, RecursionError) as error:
         raise _mismatch("input", error if isinstance(error, Misfit) else Misfit((), str(error))) from None
+
     if field := task_type._input.changed_field(input, form):
         raise _mismatch(
             "input",
@@ -124,7 +128,7 @@ def decode_input(task_type: TaskType, given: Any) -> Any:
 
 
 def encode_output(task_type: TaskType, output: Any) -> Any:
-    """Checks the JSON, since that is what callers read."""
+    """Converts an output to JSON, and validates that JSON, because it is what callers will read."""
     try:
         form = task_type._output.write(output)
         task_type._output.read(form)
@@ -140,7 +144,8 @@ def decode_output(task_type: TaskType | None, output: Any) -> Any:
     try:
         return task_type._output.read(output)
     except Misfit as misfit:
-        # A child that returns nothing has its text for a result, which a caller that expects nothing ignores.
+        # The result of a child that returns nothing is its text. A caller that expects None ignores that
+        # text.
         if isinstance(output, str):
             with suppress(Misfit):
                 return task_type._output.read(None)

@@ -1,4 +1,4 @@
-"""Takes the tasks of one capability on one connection, and runs an attempt for each."""
+"""Claims the tasks of one capability on one connection, and runs an attempt for each."""
 
 import asyncio
 import itertools
@@ -22,20 +22,22 @@ from .unwinding import Unwinding
 
 # The server's limit for one connection.
 SLOTS_MAX = 100
-# A message over the server's limit would close the socket for all tasks, where REST refuses only that one.
+# Larger messages use REST. An oversized message would close the socket for all tasks, while REST rejects only
+# that one request.
 _FRAME_BYTES_MAX = 256 * 1024
-# A message may itself be what closes the socket, such as JSON that is nested too deep. REST then says why.
+# The message itself may be what closes the socket, for example if its JSON is nested too deeply. After this
+# many disconnects it is sent by REST, which returns a proper error.
 _DISCONNECTS_MAX = 2
 _UPGRADE_POLL_SECONDS = 2
 # Well within the shortest `quiet_ms` that a task may have.
 RENEW_SECONDS = 3
-# How long a draining worker without tasks waits for the server to confirm that.
+# How long a draining worker waits for the server to confirm that the worker has no tasks left.
 _FAREWELL_SECONDS = 1
 
 
 @dataclass(frozen=True)
 class WorkerContext:
-    """What all consumers of a worker share."""
+    """The state that all consumers of a worker share."""
 
     api: Api
     negotiator: Negotiator
@@ -57,7 +59,7 @@ class Consumer:
         self.registration = registration
         self._worker = worker
         self._slots = slots
-        # The attempts that have a slot. An interrupted one keeps it until its handler has unwound.
+        # The attempts that occupy a slot. An interrupted attempt keeps its slot until its handler has exited.
         self._admitted: set[Attempt] = set()
         self._has_records = False
 
@@ -70,13 +72,14 @@ class Consumer:
                 task.cancel()
 
     async def drain(self) -> None:
-        """Takes no more tasks, and returns when it holds none."""
+        """Stops claiming tasks, and returns when no attempt is left."""
         self._slots = 0
         for attempt in self.attempts:
             attempt.stop.is_draining = True
         self._worker.unwinding.changed.notify()
         if not self.attempts and not self.channel.is_ready.is_set():
             return
+
         leaving = asyncio.create_task(self._leave())
         try:
             while not leaving.done():
@@ -90,7 +93,7 @@ class Consumer:
     async def _leave(self) -> None:
         ready = {"slots": 0, "name": self._worker.name}
         await self.channel.push("work.ready", encode(ready))
-        # An assignment may have been on its way.
+        # An assignment may already have been in transit.
         await asyncio.sleep(0.2)
         await self._until_idle()
         await self.channel.push("work.ready", encode({**ready, "holding": []}))
@@ -111,7 +114,8 @@ class Consumer:
 
     async def _on_join(self) -> None:
         await self._await_upgrade()
-        held, registration = list(self.attempts), self.registration
+        held = list(self.attempts)
+        registration = self.registration
         ready = {
             "slots": self._slots,
             "capabilities": [registration.capability],
@@ -128,7 +132,7 @@ class Consumer:
                 self._revoke(id, attempt.number, reason_of(reply.get("reasons", {}).get(id)))
 
     async def _await_upgrade(self) -> None:
-        """An older node would drop the records without a word, so the worker asks before it takes any task."""
+        """Waits until the server supports step records, because an older node would silently drop them."""
         for asked in itertools.count():
             if self._has_records:
                 return
@@ -149,7 +153,8 @@ class Consumer:
         match event, payload:
             case "task.assigned", {"task": {"id": task_id}, "attempt": number}:
                 self._revoke(task_id, number - 1, "lost")
-                attempt = self._by_task[task_id] = Attempt(self, cast(Assignment, payload))
+                attempt = Attempt(self, cast(Assignment, payload))
+                self._by_task[task_id] = attempt
                 self.attempts[attempt] = asyncio.create_task(self._run_attempt(attempt))
             case "task.revoked", {"task_id": task_id, "attempt": number}:
                 self._revoke(task_id, number, reason_of(payload.get("reason")))
@@ -190,17 +195,19 @@ class Consumer:
             self._forget(attempt)
 
     async def _admit(self, attempt: Attempt) -> None:
-        """The server fills a slot as soon as a claim has ended, although its handler may still be unwinding."""
+        """Waits for a free slot. The server refills a slot when its claim ends, even if the handler is still
+        exiting.
+        """
         unwinding = self._worker.unwinding
 
         def may_start() -> bool:
-            # The next assignment can overtake the reply to a completion, or the revocation of a claim.
-            has_slot = len(self._admitted) < self._slots or self._slots > sum(
-                not other.has_ended or other.stop.was_interrupted for other in self._admitted
-            )
+            # The next assignment can arrive before the reply to a completion, or before the revocation of a
+            # claim.
+            busy_count = sum(not other.has_ended or other.stop.was_interrupted for other in self._admitted)
+            has_slot = len(self._admitted) < self._slots or busy_count < self._slots
             return self._slots == 0 or (has_slot and not unwinding.precedes(attempt))
 
-        # An assignment that was read after a disconnect may be stale, which the next join tells.
+        # An assignment that was read after a disconnect may be stale. The next join reveals whether it is.
         await self.channel.is_ready.wait()
         await unwinding.changed.until(may_start, UNWIND_SECONDS)
         self._admitted.add(attempt)

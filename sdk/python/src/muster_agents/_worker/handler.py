@@ -1,4 +1,4 @@
-"""Calls a handler of any form: asynchronous or plain, returning or yielding."""
+"""Calls a handler, which can be asynchronous or synchronous, and can return a result or yield output."""
 
 import inspect
 from collections.abc import Callable, Sequence
@@ -33,12 +33,12 @@ class Registration:
     continues: list[int]
     timeout_ms: int | None
     input_schema: Object | None = None
-    # What the agent declares under `handlers` for it.
+    # The options, such as the price, that the agent declares for this handler in its `handlers` field.
     terms: Object | None = None
-    # Whether it handles messages, votes or offers. Its `capability` then begins with "on:".
+    # Whether the handler is for messages, votes or offers. Its `capability` then begins with "on:".
     is_trigger: bool = False
     sticky_ms: int | None = None
-    # The worker's own list, so middleware may be added after the handler.
+    # This is the worker's own list and not a copy, so middleware may be added after the handler.
     middleware: Sequence[Middleware] = ()
 
     @property
@@ -53,7 +53,7 @@ class Registration:
 
 
 def with_type(handler: Handler, task_type: TaskType) -> Handler:
-    """Makes a handler of the task alone from one that also takes its input."""
+    """Wraps a handler that takes a task and a typed input, so that it takes only the task."""
 
     async def run(task: Task) -> Any:
         result = handler(task, decode_input(task_type, task.input))
@@ -76,7 +76,7 @@ async def call_handler(served: Registration, attempt: Attempt) -> Any:
 
 
 async def run_handler(handler: Handler, attempt: Attempt) -> Any:
-    """Opens no span, so a handler that wraps another can use it."""
+    """Runs a handler without opening a tracing span, so that a handler which wraps another can call it."""
     if _is_async(handler):
         return await _finish(handler(Task(attempt)), Task(attempt))
     task = SyncTask(attempt)
@@ -93,10 +93,14 @@ async def _finish(result: Any, task: Task) -> Any:
         result = await result
     if not inspect.isasyncgen(result):
         return result
+
     item: Any
     async with aclosing(result):
         async for item in result:
-            await (task.part(item) if isinstance(item, dict) else task.write(item))
+            if isinstance(item, dict):
+                await task.part(item)
+            else:
+                await task.write(item)
     return None
 
 

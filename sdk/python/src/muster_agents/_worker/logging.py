@@ -1,4 +1,6 @@
-"""Keeps what handlers log with their tasks. The application's own handlers get it as before."""
+"""Copies what a handler logs into its task's log. The application's own log handlers still receive every
+record.
+"""
 
 import functools
 import logging
@@ -9,7 +11,7 @@ from typing import Any
 from .._attempt.attempt import Place, current_place
 from .._shared.values import now_ms
 
-# The library logs through these itself, also while it works for a handler.
+# The library itself uses these loggers, even while it runs in a handler's context.
 _IGNORED = ("muster_agents", "asyncio", "httpx", "httpcore", "websockets")
 _LEVELS = (
     (logging.ERROR, "error"),
@@ -21,13 +23,15 @@ _LEVELS = (
 
 @functools.cache
 def capture_logging() -> None:
-    """Not with a handler on the root logger, which would silence `basicConfig` and the default one."""
+    """Installs a log record factory. A handler on the root logger would disable `basicConfig` and the default
+    handler.
+    """
     make = logging.getLogRecordFactory()
 
     def make_and_keep(*args: Any, **kwargs: Any) -> logging.LogRecord:
         record = make(*args, **kwargs)
         if (place := current_place.get()) and str(record.name).partition(".")[0] not in _IGNORED:
-            # The logging module reports a bad format itself, and a loop that is closed has no task.
+            # The logging module reports a bad format string itself, and a closed loop has no task to log to.
             with suppress(Exception):
                 _keep(place, record)
         return record

@@ -28,11 +28,12 @@ Middleware = Callable[[Call, Callable[[], Awaitable[Any]]], Awaitable[Any]]
 
 
 async def through_middleware(call: Call, work: Callable[[], Awaitable[Any]]) -> Any:
-    attempt, result = call.task._attempt, None
+    attempt = call.task._attempt
+    result = None
 
     async def innermost() -> Any:
         nonlocal result
-        # What the middleware has awaited does not change the order in which the code begins its operations.
+        # Whatever the middleware has awaited, the wrapped code still begins its operations in a fixed order.
         attempt.anchoring.anchor()
         try:
             result = await work()

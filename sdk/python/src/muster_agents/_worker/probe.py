@@ -1,4 +1,4 @@
-"""Answers health checks from threads, so that it can report a blocked event loop."""
+"""Serves health checks from separate threads, so that a blocked event loop can be reported."""
 
 import os
 import socket
@@ -45,7 +45,10 @@ class _Request(BaseHTTPRequestHandler):
 
     def do_GET(self) -> None:
         check = self.server.checks.get(self.path.partition("?")[0])
-        self.send_response(404 if not check else 200 if check() else 503)
+        if not check:
+            self.send_response(404)
+        else:
+            self.send_response(200 if check() else 503)
         self.send_header("content-length", "0")
         self.end_headers()
 

@@ -15,10 +15,10 @@ from .._attempt.attempt import current_place
 from .._shared.loops import adapt_to_gevent
 
 _STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM)
-# How long the tasks that are left at the end have to react to their cancellation.
+# How long the asyncio tasks that remain at shutdown have to react to their cancellation.
 _CANCEL_SECONDS = 1
 
-# The handlers that the program had before the worker replaced them.
+# The signal handlers that the program had before the worker replaced them.
 _earlier_handlers: dict[int, Any] = {}
 
 
@@ -50,7 +50,11 @@ def _restore_handlers() -> None:
 
 @functools.cache
 def _restore_handlers_after_forks() -> None:
-    """The signals are blocked during a fork, or a `terminate()` right after it would reach the worker's handler."""
+    """Gives forked children the program's original signal handlers.
+
+    The signals are blocked during the fork. Otherwise, an immediate `terminate()` would reach the worker's
+    handler.
+    """
     forking = threading.local()
 
     def block() -> None:
@@ -64,7 +68,9 @@ def _restore_handlers_after_forks() -> None:
 
 
 def run_loop(main: Coroutine[Any, Any, None]) -> None:
-    """Like `asyncio.run`, but no handler can end the loop with `SystemExit`, or keep it open by ignoring a cancel."""
+    """Like `asyncio.run`, but a handler cannot stop the loop with `SystemExit`, or block it by ignoring
+    cancellation.
+    """
     if asyncio._get_running_loop():
         main.close()
         raise RuntimeError("worker.run() cannot be called in an event loop: use `await worker.serve()`")
@@ -97,13 +103,15 @@ def _run_until_done(loop: asyncio.AbstractEventLoop, task: asyncio.Task[Any]) ->
             loop.run_until_complete(task)
             return
         except SystemExit as error:
-            # The asyncio task that has raised it keeps the exception, and passes it on to the handler.
+            # The asyncio task that raised the exception stores it, and passes it on to the handler.
             if not _is_from_handler(error):
                 raise
 
 
 def _is_from_handler(error: SystemExit) -> bool:
-    """Whether the loop was running a task that a handler has created, and not a signal handler, for example."""
+    """Returns whether the error came from an asyncio task of a handler, and not from a signal handler, for
+    example.
+    """
     owners = (frame.f_locals.get("self") for frame, _ in traceback.walk_tb(error.__traceback__))
     handle = next((owner for owner in owners if isinstance(owner, asyncio.Handle)), None)
     return bool(getattr(handle, "_context", {}).get(current_place))

@@ -29,6 +29,7 @@ def find_settings(name: str | None, drain_seconds: float, probe_port: int | None
     drain = setting("MUSTER_DRAIN_SECONDS").strip()
     if drain and not re.fullmatch(r"\d*\.?\d+", drain):
         raise _invalid("MUSTER_DRAIN_SECONDS", "a number of seconds, such as 25")
+
     port = setting("MUSTER_PROBE_PORT").strip() if probe_port is None else str(probe_port)
     if port and not (port.isdecimal() and 0 < int(port) < 65536):
         raise _invalid("The probe's port (MUSTER_PROBE_PORT)", "a number from 1 to 65535")

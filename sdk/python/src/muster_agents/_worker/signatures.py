@@ -25,9 +25,12 @@ _WITHOUT_RESULT = (
 
 
 def declared_type(capability: str, handler: Callable[..., Any]) -> TaskType | None:
-    """None unless the handler needs a second argument, which is then its input."""
-    # What counts is the outermost function, since a decorator may itself supply the second argument.
-    outer, inner = (_input_parameter(handler, follow_wrapped) for follow_wrapped in (False, True))
+    """Returns the types that a handler declares, or None unless it requires a second argument, which is its
+    input.
+    """
+    # The outermost function decides, because a decorator may supply the second argument itself.
+    outer = _input_parameter(handler, follow_wrapped=False)
+    inner = _input_parameter(handler, follow_wrapped=True)
     if outer is None:
         if inner and _may_be_passed_on(handler, inner):
             log.warning(
@@ -38,9 +41,11 @@ def declared_type(capability: str, handler: Callable[..., Any]) -> TaskType | No
                 inner.name,
             )
         return None
+
     input = _resolved(handler, (inner or outer).annotation, f"the input of {capability!r}")
     output = _resolved(handler, inspect.signature(handler).return_annotation, f"the output of {capability!r}")
-    origin, arguments = typing.get_origin(output) or output, typing.get_args(output)
+    origin = typing.get_origin(output) or output
+    arguments = typing.get_args(output)
     if origin in _WITH_RESULT + _WITHOUT_RESULT:
         output = arguments[-1] if arguments and origin in _WITH_RESULT else Any
     return TaskType(capability, input, output)
@@ -76,13 +81,17 @@ def _may_be_passed_on(handler: Callable[..., Any], parameter: inspect.Parameter)
 
 
 def _resolved(handler: Any, annotation: Any, what: str) -> Any:
-    """One annotation alone, since that of the task may name what only a type checker imports."""
+    """Resolves a single annotation, because the task parameter's annotation may only be imported for type
+    checking.
+    """
     if annotation is inspect.Parameter.empty:
         return Any
+
     while isinstance(handler, functools.partial):
         handler = handler.func
     function = inspect.unwrap(handler)
     names = getattr(function if inspect.isroutine(function) else function.__call__, "__globals__", {})
+
     try:
         alone = types.SimpleNamespace(__annotations__={"value": annotation})
         return typing.get_type_hints(alone, names, include_extras=True)["value"]

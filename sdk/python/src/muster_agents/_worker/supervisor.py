@@ -1,4 +1,9 @@
-"""Accompanies a handler, and completes, fails, parks or releases its task."""
+"""Runs a handler, and then completes, fails, parks or releases its task.
+
+To park a task is to give it back to the server until something that it waits for happens. That frees its slot
+on the worker, but the handler must later be replayed. A waiting task therefore first lingers for a short
+time.
+"""
 
 import asyncio
 import math
@@ -17,16 +22,18 @@ from .._shared.encoding import checked_json
 from .._shared.errors import Fatal, MusterError, Retry, RetryLater, TimedOut, describe
 from .logging import capture_logging
 
-# How long a waiting task keeps its slot, since a quick answer spares it a replay.
+# How long a waiting task keeps its slot, because a quick answer then saves a replay.
 _HOLD_MS = 2_000
-# It does so once more for so many records, whose replay costs more, up to a minute.
+# A task with many records is more expensive to replay, so it lingers once more for each so many records, up
+# to one minute in total.
 _RECORDS_PER_HOLD = 200
 _HOLDS_MAX = 30
 # Enough for branches that start together to reach their operations.
 _SHORT_HOLD_MS = 20
-# When a task wakes that waits only for room among children that it does not await.
+# When to wake a task that is at its limit of open children, and that awaits none of those children.
 _ROOM_POLL_MS = 5_000
-# A task that is parked for a blocked child polls less often with each attempt, or it would take the slot back at once.
+# A task that is parked so that its child can run sleeps longer with each attempt. Otherwise, it would take
+# the slot back at once.
 _YIELD_MS_PER_ATTEMPT = 1_000
 _YIELD_MS_MAX = 30_000
 _DELAY_MS_MAX = 30 * 86_400_000
@@ -42,22 +49,27 @@ async def supervise(
         log.warning("task %s: cannot read the step records: %s", attempt.task["id"], error)
         attempt.end("lost")
     attempt.spawn(attempt.send_chunks())
-    running = attempt.stop.handler = asyncio.create_task(_call(attempt, handler))
+
+    running = asyncio.create_task(_call(attempt, handler))
+    attempt.stop.handler = running
     running.add_done_callback(lambda _: attempt.changed.notify())
+
     timeouts: list[TimedOut] = []
-    timer = timeout_ms and attempt.loop.call_later(
-        timeout_ms / 1000, _time_out, attempt, timeout_ms, timeouts
-    )
+    timer = None
     if timeout_ms:
+        timer = attempt.loop.call_later(timeout_ms / 1000, _time_out, attempt, timeout_ms, timeouts)
         attempt.stop.timeout_at = time.monotonic() + timeout_ms / 1000
+
     try:
         waits = await _await_outcome(attempt, running)
         if any(wait.needs_new_worker for wait in waits):
             attempt.end("shutdown")
         was_stopped = attempt.has_ended
-        # Ending the attempt ends its listeners and its waits.
-        listens, is_blocking = bool(attempt.replay.listening), attempt.children.are_blocked
+        # These values are read first, because ending the attempt ends its listeners and its waits.
+        listens = bool(attempt.replay.listening)
+        is_blocking = attempt.children.are_blocked
         attempt.end("parked" if waits else None)
+
         if timeouts:
             await _fail(attempt, timeouts[0])
         elif attempt.sleep_ms:
@@ -89,7 +101,7 @@ async def _call(attempt: Attempt, handler: Callable[[], Awaitable[Any]]) -> Any:
     attempt.stop.has_started = True
     attempt.raise_if_ended()
     try:
-        # A replay may have nothing new to pay for.
+        # Only a first run checks the budget here, because a replay may have nothing new to pay for.
         if not len(attempt.replay.records):
             await check_budget(attempt, attempt.replay.root)
         output = await attempt.run_in(attempt.replay.root, handler)
@@ -99,6 +111,7 @@ async def _call(attempt: Attempt, handler: Callable[[], Awaitable[Any]]) -> Any:
             raise
         log.exception("task %s: the handler failed after it was cancelled or parked", attempt.task["id"])
         return None
+
     if attempt.has_ended:
         log.warning(
             "task %s: the handler continued after the task was cancelled or parked, so its result is "
@@ -115,7 +128,8 @@ def timeout_error(ms: int) -> TimedOut:
 def _time_out(attempt: Attempt, ms: int, timeouts: list[TimedOut]) -> None:
     if attempt.has_ended:
         return
-    timeouts.append(error := timeout_error(ms))
+    error = timeout_error(ms)
+    timeouts.append(error)
     for scope in attempt.replay.working:
         if scope.operation.kind == "step" and scope.key and scope.order is None:
             attempt.replay.note_failure(scope, error, {"error": describe(error)})
@@ -123,9 +137,10 @@ def _time_out(attempt: Attempt, ms: int, timeouts: list[TimedOut]) -> None:
 
 
 async def _await_outcome(attempt: Attempt, running: asyncio.Task[Any]) -> list[Wait]:
-    """Returns when the handler is done or has to stop, with the waits to park it for, if any."""
+    """Waits until the handler is done or must stop. If the task should be parked, returns what it waits for."""
     replay = attempt.replay
-    # Steps of other branches may commit first, or the next try would repeat them.
+    # After the handler ends, steps of other branches may still commit. Otherwise, the next try would repeat
+    # them.
     while not attempt.has_ended and (not running.done() or replay.working):
         is_idle = replay.is_waiting or (
             not running.done() and (_awaits_backoff(attempt) or _listens_beside_blocked_work(attempt))
@@ -143,7 +158,12 @@ def _awaits_backoff(attempt: Attempt) -> bool:
 
 
 def _listens_beside_blocked_work(attempt: Attempt) -> bool:
-    """A step does not count: its function may be working beside its listener, and parking would repeat that work."""
+    """Returns whether the only running code listens for messages, while a child or a step needs the task to
+    park.
+
+    A step never counts as only listening. Its function may be doing other work too, which parking would
+    repeat.
+    """
     replay = attempt.replay
     return (attempt.children.are_blocked or is_handing_over(attempt)) and all(
         scope.operation.kind != "step" and scope in replay.listening for scope in replay.working
@@ -160,8 +180,9 @@ def _as_delay(ms: float) -> int:
 
 
 async def _changes_while_held(attempt: Attempt) -> bool:
-    """Keeps the slot of a waiting task for a while. Returns whether anything has happened meanwhile."""
-    changed, count = attempt.changed, attempt.changed.count
+    """Keeps a waiting task in its slot for a while. Returns whether anything happened in that time."""
+    changed = attempt.changed
+    count = attempt.changed.count
 
     async def has_changed(ms: int) -> bool:
         return await changed.wait(ms / 1000) or changed.count != count
@@ -171,24 +192,27 @@ async def _changes_while_held(attempt: Attempt) -> bool:
 
     if is_handing_over(attempt) and not has_running_step(attempt):
         return False
-    # The sleeps of a poll may be shorter than any hold.
+    # A handler that polls may sleep for less than the shortest linger, and would then never be parked.
     if attempt.children.are_blocked and polls():
         return False
     if await has_changed(_SHORT_HOLD_MS):
         return True
+
     waits = attempt.replay.waits
     if attempt.children.are_blocked or any(wait.needs_new_attempt for wait in waits):
         return False
     if polls():
         return await changed.wait()
+
     only_sleeps = all(wait.until is not None and wait.event is None for wait in waits)
     if only_sleeps or attempt.children.budget_wait_ms:
         return False
+
     for hold in range(min(_HOLDS_MAX, len(attempt.replay.records) // _RECORDS_PER_HOLD + 1)):
         if attempt.transport.needs_slot():
             break
         if hold > 0:
-            # Only the agent that has created a child is told of its end.
+            # The server only notifies the agent that created a child, which may not be this worker's agent.
             attempt.outcomes.refresh_soon()
         if await has_changed(_HOLD_MS):
             return True
@@ -208,16 +232,19 @@ async def _park(attempt: Attempt, waits: list[Wait], listens: bool, is_blocking:
     events = {wait.event: attempt.inboxes.known_number(wait.event) for wait in waits if wait.event}
     budget_wait_ms = attempt.children.budget_wait_ms
     awaits_only_budget = budget_wait_ms and not attempt.children.lacks_room
+
     await _flush(attempt)
     lacks_room = not tasks and any(not (wait.question or wait.event) and wait.until is None for wait in waits)
     timers = _timers_ms(attempt, waits)
     if is_blocking:
         yield_ms = min(attempt.number * _YIELD_MS_PER_ATTEMPT, _YIELD_MS_MAX)
         timers = [ms if ms > _HOLD_MS else max(ms, yield_ms) for ms in timers]
+
     if lacks_room and not awaits_only_budget:
         timers.append(_ROOM_POLL_MS)
     ms = min([*timers, budget_wait_ms or math.inf])
     sleep_ms = None if ms == math.inf else _as_delay(ms)
+
     await attempt.send(
         "release",
         wake_at_first=True,
@@ -246,7 +273,10 @@ def _report(attempt: Attempt, error: BaseException) -> None:
 
 
 def _warn_of_rollback(attempt: Attempt) -> None:
-    """The library cannot tell a refund from a notification, after which handlers rely on another try."""
+    """Warns if a step ran after a failure, because the step may have undone earlier steps.
+
+    This is not an error. The step may just be a notification, after which the handler expects another try.
+    """
     if steps := [record for record in attempt.replay.records.all() if record.get("cleanup")]:
         log.warning(
             "task %s: the step %r ran after a failure. If it undid earlier steps, raise Fatal after it, "
@@ -257,13 +287,16 @@ def _warn_of_rollback(attempt: Attempt) -> None:
 
 
 async def _fail(attempt: Attempt, error: BaseException) -> None:
-    failed, *_ = attempt.replay.failures.prepare_retry(error, attempt.replay.root) or [Record()]
+    failed_records = attempt.replay.failures.prepare_retry(error, attempt.replay.root)
+    failed = failed_records[0] if failed_records else Record()
     if not isinstance(error, Fatal) and not state_of(failed).get("exhausted"):
         _warn_of_rollback(attempt)
+
     await _flush(attempt)
     if isinstance(error, RetryLater):
         await make_time(attempt, error.after_ms)
         return await attempt.send("release", wake_at_first=True, sleep_ms=_as_delay(error.after_ms))
+
     _report(attempt, error)
     retry = not isinstance(error, Fatal)
     await attempt.send(

@@ -1,4 +1,4 @@
-"""The task that a plain `def` handler gets in its thread."""
+"""`SyncTask`, the task object that a synchronous handler receives in its thread."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The task that a handler gets."""
+"""`Task`, the object that a handler receives."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ Respondent = Literal["client", "owner"]
 If the value is "owner", your staff or backend must answer, and the end user cannot.
 """
 
-# The server's default for one task's open children.
+# The server's default limit on the open children of one task.
 MAP_LIMIT = 1_000
 
 
@@ -615,17 +615,20 @@ async def run_step(
     kwargs: Object,
     run: Callable[[Callable[[], Any]], Awaitable[Any]],
 ) -> Any:
-    """`run` decides in which thread the function is called."""
+    """Runs the application's function as a step. `run` decides in which thread the function is called."""
     step = name if isinstance(name, Step) else Step(name)
     if not callable(function):
         # A replay builds this text again, so rewording it could make a parked task diverge.
         raise Fatal(f"step {step.name!r} needs a function and its arguments, not the result of calling it")
-    # This also takes over the arguments of a function that is a partial itself.
+
+    # If `function` is itself a partial, this also merges its arguments into `call`.
     call = functools.partial(function, *args, **kwargs)
     digest = digest_of_arguments(call.args, call.keywords)
-    # Equal arguments do not make two calls alike if the function brings more with it.
+    # A closure, a method or a function with defaults can use more than its arguments, so its digest is
+    # partial.
     is_bound = not inspect.isfunction(call.func) or call.func.__closure__ or call.func.__defaults__
     operation = step.operation(PARTIAL + digest.removeprefix(PARTIAL) if is_bound else digest)
+
     if stand_in := attempt.stand_ins.get(step.name):
         call = functools.partial(stand_in, *args, **kwargs)
     is_from_application = not meters.only_records.get()
@@ -654,7 +657,10 @@ def _checked_part(given: object) -> WorkerPart:
 
 
 async def write_withheld(task: Task, text: str) -> None:
-    """For frameworks, once they have accepted an answer. It is a step, since agents may run in parallel."""
+    """Writes an answer that a framework has withheld until it was accepted.
+
+    The write is a step, because several agents may run in parallel.
+    """
     if text:
         with meters.exempt_from_budget():
             await task.step("answer", task.write, text)

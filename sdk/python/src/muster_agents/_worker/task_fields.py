@@ -1,4 +1,4 @@
-"""What a handler can read about its task without waiting."""
+"""The attributes of a task that `Task` and `SyncTask` share. Reading them never waits."""
 
 import asyncio
 import functools

@@ -1,4 +1,4 @@
-"""Tells Muster which handlers a worker has and what they cost, and refuses work that does not pay that."""
+"""Declares a worker's handlers and their prices to the server, and rejects tasks that do not pay the price."""
 
 from collections.abc import Collection
 from typing import Any
@@ -15,7 +15,7 @@ from .task import Task
 
 
 def checked_prices(price: Amount | None, floor: Amount | None) -> tuple[int, int | None]:
-    """Returns both in millionths."""
+    """Validates the asking price and the lowest acceptable price, and returns both in millionths."""
     asked = 0 if price is None else micros_of(price, "price", ValueError)
     least = None if floor is None else micros_of(floor, "floor", ValueError)
     if least is not None and (not asked or least > asked):
@@ -27,13 +27,16 @@ def checked_prices(price: Amount | None, floor: Amount | None) -> tuple[int, int
 
 
 def requiring_price(handler: Handler, price: int) -> Handler:
-    """The server refuses unpaid tasks, but not those that were submitted before the price was declared."""
+    """Wraps a handler so that it fails unpaid tasks.
+
+    The server rejects such tasks too, but not if they were submitted before the price was declared.
+    """
 
     async def run(task: Task) -> Any:
         attempt = task._attempt
         is_held = attempt.task.get("escrow") == "held"
         held = micros_of(task.price or 0) if is_held else 0
-        # A raised price does not apply to work that has begun.
+        # A price increase does not apply to a task that has already begun.
         has_begun = bool(attempt.replay.records.inside(ROOT))
         is_paid = held >= price or (is_held and has_begun) or attempt.task.get("agreement_id")
         if not (is_paid or attempt.is_for_own_agent or attempt.is_check):
@@ -48,12 +51,13 @@ def requiring_price(handler: Handler, price: int) -> Handler:
 
 
 async def declare(api: Api, negotiator: Negotiator, registrations: Collection[Registration]) -> str:
-    """Returns the agent's id."""
-    # None removes the schema or the terms that an earlier deploy has left.
+    """Declares the capabilities and handlers, and returns the agent's id."""
+    # A value of None removes the schema or the options that an earlier deployment declared.
     schemas = {served.capability: served.input_schema for served in registrations if not served.is_trigger}
     handlers: dict[str, Object | None] = {f"{ON_OFFER}:{name.strip()}": None for name in schemas}
     handlers |= {served.capability: served.terms for served in registrations}
     body = {"add_capabilities": list(schemas), "input_schemas": schemas, "handlers": handlers}
+
     try:
         if any(served.answers_offers for served in registrations):
             await negotiator.signer()
@@ -65,6 +69,7 @@ async def declare(api: Api, negotiator: Negotiator, registrations: Collection[Re
             "Set MUSTER_KEY to an agent key that has all scopes, such as the key that `muster init` creates."
         )
         raise Unauthorized(message, error.code) from error
+
     for served in registrations:
         if served.terms is not None and not any(map(served.serves, agent.get("handlers", ()))):
             raise MusterError(

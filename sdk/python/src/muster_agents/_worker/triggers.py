@@ -1,4 +1,4 @@
-"""The library's part of the handlers for votes and offers: it turns their results into ballots and signed moves."""
+"""Wraps the handlers for votes and offers, and turns their results into ballots and signed responses."""
 
 from collections.abc import Callable
 from contextlib import suppress
@@ -19,10 +19,12 @@ from .task import Task
 
 def casting_ballot(handler: Handler) -> Handler:
     async def run(task: Task) -> Any:
-        attempt, vote = task._attempt, copy_json(task.input)
+        attempt = task._attempt
+        vote = copy_json(task.input)
         option = await run_handler(handler, attempt)
         if option is None:
             return None
+
         if option not in vote["options"]:
             raise Fatal(
                 f"the vote handler returned {option!r}, which is not one of the options "
@@ -50,7 +52,7 @@ class _Offer:
         self._round: int = attempt.task["input"]["round"]
 
     async def price(self) -> str | None:
-        """What an acceptance would sign, or None if the offer can no longer be answered."""
+        """Returns the price that accepting would agree to, or None if the offer can no longer be answered."""
 
         async def read() -> str | None:
             negotiation = await self._if_latest()
@@ -66,7 +68,9 @@ class _Offer:
         await request_once(self._attempt, Step("answer the offer", id="offer"), move)
 
     async def _if_latest(self) -> Negotiation | None:
-        """A later offer has a task of its own."""
+        """Returns the negotiation if this offer is still open and the latest. A later offer gets its own
+        task.
+        """
         with suppress(NotFound):
             negotiation = await self._attempt.negotiator.read(self._id)
             if negotiation["status"] == "open" and negotiation["round"] == self._round:
@@ -76,7 +80,7 @@ class _Offer:
 
 def _move_for(answer: object, offers: Offers) -> Move:
     if answer is True:
-        # The buyer has to sign its offer first, and this asks it to.
+        # The buyer must sign its offer first. A counteroffer at the same price asks it to do so.
         return Accept() if offers.is_signed else Counter(offers.price)
     if answer is False or answer is None:
         return Reject("the seller has declined the offer")
@@ -85,7 +89,8 @@ def _move_for(answer: object, offers: Offers) -> Move:
 
 def answering_offer(handler: Handler) -> Handler:
     async def run(task: Task) -> Any:
-        attempt, offer = task._attempt, _Offer(task._attempt)
+        attempt = task._attempt
+        offer = _Offer(task._attempt)
         if (price := await offer.price()) is None:
             return None
         attempt.task["input"] = {**task.input, "price": price}
@@ -98,7 +103,7 @@ def answering_offer(handler: Handler) -> Handler:
 
 def bargaining_for(capability: str, price: int, floor: int) -> Handler:
     async def run(task: Task) -> None:
-        # Further terms would bind the seller to something that nobody has read.
+        # Any other terms would bind the seller to something that nobody has read.
         fits = task.input["is_for_capability"] and task.input["terms"].keys() <= {"capability"}
         terms = encode({"capability": capability}).decode()
         misfit = Reject(

@@ -1,4 +1,6 @@
-"""Follows interrupted handlers until their `finally` blocks and threads have finished."""
+"""Tracks interrupted handlers while they unwind, that is, until their `finally` blocks and threads have
+finished.
+"""
 
 import asyncio
 from collections.abc import Callable
@@ -19,7 +21,7 @@ class Unwinding:
         self._following: dict[Attempt, asyncio.Task[None]] = {}
 
     def follow(self, attempt: Attempt, free_slot: Callable[[], None]) -> None:
-        """Takes an attempt whose claim has ended, and frees its slot once it has unwound."""
+        """Frees the slot of an attempt whose claim has ended, as soon as its handler has exited."""
 
         def finish() -> None:
             self._following.pop(attempt, None)
@@ -41,8 +43,13 @@ class Unwinding:
             finish()
 
     def precedes(self, attempt: Attempt) -> bool:
-        """Whether a handler is unwinding that may share files with this one, or that this one cleans up after."""
-        subject, ended = _subject_of(attempt), attempt.task.get("outcome", {}).get("task_id")
+        """Returns whether `attempt` must wait for a handler that is still exiting.
+
+        That is so if the two may share files, because they belong to one task or conversation, or if
+        `attempt` is that handler's cleanup.
+        """
+        subject = _subject_of(attempt)
+        ended = attempt.task.get("outcome", {}).get("task_id")
         return any(_subject_of(other) == subject or other.task["id"] == ended for other in self._following)
 
     async def finished(self) -> None:

@@ -1,4 +1,4 @@
-"""Acts for a worker from a thread while a handler blocks the event loop, and with it the connections."""
+"""Manages a worker's claims from a separate thread while a handler blocks the event loop, and so the sockets."""
 
 import asyncio
 import functools
@@ -43,7 +43,8 @@ class Watchdog:
     def _watch(self) -> None:
         tending: threading.Thread | None = None
         while not self._is_over.wait(_TICK_SECONDS):
-            missed = self._missed_ticks = self._missed_ticks + 1
+            self._missed_ticks += 1
+            missed = self._missed_ticks
             if missed == _TICKS_UNTIL_HUNG:
                 for consumer in self._consumers:
                     consumer.channel.cut()
@@ -52,7 +53,7 @@ class Watchdog:
                     "plain `def` function, and run that function as a step."
                 )
             self.is_hung = missed >= _TICKS_UNTIL_HUNG
-            # In another thread, so that a slow server cannot delay the ticks.
+            # The requests run in another thread, so that a slow server cannot delay the ticks.
             if missed % _TICKS_PER_RENEWAL == 0 and not (tending and tending.is_alive()):
                 tending = threading.Thread(target=self._tend_claims, name="muster-renewals", daemon=True)
                 tending.start()
@@ -66,7 +67,8 @@ class Watchdog:
                             self._tend(http, attempt, consumer.registration.timeout_ms)
 
     def _tend(self, http: httpx.Client, attempt: Attempt, timeout_ms: int | None) -> None:
-        path, claim = path_of("tasks", attempt.task["id"]), attempt.claim
+        path = path_of("tasks", attempt.task["id"])
+        claim = attempt.claim
         if self.is_hung and not attempt.stop.has_started:
             _abandon(attempt, "lost")
             http.post(f"{path}/release", json={**claim, "delay_ms": 0, "reason": "the worker is blocked"})
@@ -82,7 +84,7 @@ class Watchdog:
 
 
 def _abandon(attempt: Attempt, reason: StopReason) -> None:
-    """Tells the blocking code why it should stop, and ends the attempt once the loop runs again."""
+    """Sets the stop reason for the blocking code to read, and ends the attempt once the loop runs again."""
     attempt.stop.is_abandoned = True
     # The loop is closed if the worker has ended meanwhile.
     with suppress(RuntimeError):

@@ -1,11 +1,11 @@
-"""A process that serves capabilities: its start, its signals and its orderly end."""
+"""`Worker`, which registers handlers, connects to the server, and shuts down gracefully on a signal."""
 
 import asyncio
 import os
 import sys
 from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
 from contextlib import AbstractContextManager, nullcontext
-from typing import Any, Protocol, TypeVar, overload
+from typing import Any, NamedTuple, Protocol, TypeVar, overload
 
 from .._attempt.attempt import Attempt
 from .._rest.api import Api
@@ -33,18 +33,18 @@ H = TypeVar("H", bound=Handler)
 M = TypeVar("M", bound=Middleware)
 Items = TypeVar("Items", bound=AsyncIterator[object])
 
-# What one Python process sends with ease. Tokens that come faster are joined.
+# One Python process easily sends this many chunks. Tokens that come faster are merged into larger chunks.
 _CHUNKS_PER_SECOND = 2000
 _RELEASE_SECONDS = 3
 _BARGAINING_SLOTS = 10
 _STICKY_MS = 30_000
 _STICKY_MS_MAX = 3_600_000
-# `muster-agents check` sets this variable, so that no process which the checked program starts takes a task.
+# `muster-agents check` sets this variable, so that no process started by the checked program claims a task.
 CHECKING = "MUSTER_CHECKING"
 
 
 class _TypedDecorator(Protocol[Input, Output]):
-    """Takes only a handler that fits its task type."""
+    """The type of a decorator that only accepts a handler which matches its task type."""
 
     @overload
     def __call__(
@@ -60,10 +60,18 @@ class _TypedDecorator(Protocol[Input, Output]):
     ) -> Callable[[SyncTask, Input], Output]: ...
 
 
+class _HandlerLimits(NamedTuple):
+    """The validated options of a handler, in the order in which `Registration` takes them."""
+
+    slots: int
+    version: int | None
+    continues: list[int]
+    timeout_ms: int | None
+
+
 def _checked_limits(
     slots: int, version: int | None, continues: Sequence[int], timeout: Duration | None
-) -> tuple[int, int | None, list[int], int | None]:
-    """Returns them as a `Registration` has them."""
+) -> _HandlerLimits:
     if not isinstance(slots, int) or slots < 1:
         raise ValueError("`slots` must be a positive integer")
     if not all(isinstance(number, int) and number >= 0 for number in (version or 0, *continues)):
@@ -71,7 +79,7 @@ def _checked_limits(
     timeout_ms = None if timeout is None else milliseconds(timeout)
     if timeout_ms == 0:
         raise ValueError("`timeout` must be positive")
-    return slots, version, list(continues), timeout_ms
+    return _HandlerLimits(slots, version, list(continues), timeout_ms)
 
 
 def _checked_sticky_ms(sticky: bool | Duration) -> int | None:
@@ -210,6 +218,7 @@ class Worker:
         name = given.capability if given else capability
         if not isinstance(name, str):
             raise TypeError('the first argument must be the capability name, as in @worker.task("support")')
+
         limits = _checked_limits(slots, version, continues, timeout)
         sticky_ms = _checked_sticky_ms(sticky)
         asked, least = checked_prices(price, floor)
@@ -220,16 +229,22 @@ class Worker:
         def register(handler: Handler) -> Handler:
             if given:
                 check_takes_input(name, handler)
-            served, schema = handler, None
+            served = handler
+            schema = None
             if task_type := given or declared_type(name, handler):
                 remember(handler, task_type)
-                served, schema = with_type(handler, task_type), task_type.input_schema
-            served = requiring_price(served, asked) if asked else served
+                served = with_type(handler, task_type)
+                schema = task_type.input_schema
+
+            if asked:
+                served = requiring_price(served, asked)
             self._handlers[name] = Registration(
                 name, served, *limits, schema, terms or None, sticky_ms=sticky_ms, middleware=self._middleware
             )
+
             if least is not None:
-                trigger, bargain = f"{ON_OFFER}:{name.strip()}", bargaining_for(name, asked, least)
+                trigger = f"{ON_OFFER}:{name.strip()}"
+                bargain = bargaining_for(name, asked, least)
                 self._handlers[trigger] = Registration(
                     trigger, bargain, _BARGAINING_SLOTS, None, [], None, terms={}, is_trigger=True
                 )
@@ -270,12 +285,15 @@ class Worker:
         """
         if not isinstance(type, str) or not type:
             raise TypeError('the first argument must be the message type, as in @worker.on("note")')
+
         if type.startswith("offer:"):
             raise ValueError(
                 'message types that begin with "offer:" are reserved for negotiations. To handle offers, '
                 'use worker.on("offer")'
             )
-        name, limits = f"on:{type}", _checked_limits(slots, version, continues, timeout)
+
+        name = f"on:{type}"
+        limits = _checked_limits(slots, version, continues, timeout)
         if name in self._handlers:
             raise ValueError(f"{type!r} already has a handler: register only one handler for each name")
 
@@ -331,7 +349,7 @@ class Worker:
         When `drain_timeout` expires or you call `stop` again, the worker returns the remaining tasks immediately.
         """
         self._is_stopping = True
-        # At once, since the loop may start a step before it sees the request.
+        # The flag is set right here, because the loop may start a step before it sees the stop request.
         for attempt in self._attempts():
             attempt.stop.is_draining = True
         if self._loop:
@@ -368,9 +386,11 @@ class Worker:
         return bool(self._consumers) and is_connected and self._is_live() and not self._is_stopping
 
     async def _serve_until_stopped(self, settings: Settings, say: Callable[[str], None]) -> None:
-        api, unwinding = Api(self._url, self._key, "MUSTER_KEY"), Unwinding()
+        api = Api(self._url, self._key, "MUSTER_KEY")
+        unwinding = Unwinding()
         self._loop = asyncio.get_running_loop()
         working = asyncio.create_task(self._work(api, settings.name, unwinding, say))
+
         try:
             await self._until_stopped(working)
             if working.done():
@@ -390,7 +410,9 @@ class Worker:
             await asyncio.wait([working])
             await self._until_stopped(asyncio.create_task(unwinding.finished()))
             await api.close()
-            self._loop, self._stops, self._is_stopping = None, asyncio.Queue(), False
+            self._loop = None
+            self._stops = asyncio.Queue()
+            self._is_stopping = False
 
     async def _until_stopped(self, work: asyncio.Future[Any], seconds: float | None = None) -> None:
         stopped = asyncio.create_task(self._stops.get())
@@ -413,6 +435,7 @@ class Worker:
         negotiator = Negotiator(api, self._signing_key)
         agent_id = await declare(api, negotiator, self._handlers.values())
         context = WorkerContext(api, negotiator, agent_id, name, self._chunk_interval, unwinding)
+        # One connection serves at most SLOTS_MAX slots, so a handler may need several consumers.
         self._consumers = [
             self._consumer(context, served, min(SLOTS_MAX, served.slots - first))
             for served in self._handlers.values()
@@ -424,7 +447,8 @@ class Worker:
                 await consumer.channel.is_ready.wait()
             say(f"Serving {', '.join(self._handlers)} for {api.url}")
 
-        watchdog = self._watchdog = Watchdog(api, self._consumers)
+        watchdog = Watchdog(api, self._consumers)
+        self._watchdog = watchdog
         tasks = [
             asyncio.create_task(work)
             for work in (watchdog.run(), report_start(), *(consumer.run() for consumer in self._consumers))
@@ -440,7 +464,7 @@ class Worker:
         return Consumer(context, served, slots)
 
     def _attempts(self) -> list[Attempt]:
-        # Copied first, since other threads call this too.
+        # The dict is copied first, because other threads call this method too.
         return [attempt for consumer in self._consumers for attempt in list(consumer.attempts)]
 
     def _chunk_interval(self) -> float:

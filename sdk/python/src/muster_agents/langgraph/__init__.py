@@ -1,6 +1,6 @@
 """Runs a LangGraph graph in a task. Checkpoints are recorded as steps, and interrupts become questions."""
 
-# First, so that an unsupported version fails with a clear error.
+# This import comes first, so that an unsupported version fails with a clear error.
 from ._requirements import FRAMEWORK as _FRAMEWORK  # noqa: F401
 
 # isort: split
@@ -33,7 +33,7 @@ __all__ = ["Graph", "ModelUsage", "run", "steering"]
 _OWN_OPTIONS = ("stream_mode", "subgraphs", "version")
 _TIME_TRAVEL = ("checkpoint_id", "checkpoint_ns", "checkpoint_map")
 
-# The outermost graph asks the questions of all its subgraphs.
+# The approver of the outermost graph, which asks the questions of all its subgraphs.
 _graph_approver: ContextVar[Respondent] = ContextVar("muster_graph_approver", default="client")
 
 
@@ -73,6 +73,7 @@ async def run(
     _refuse_unsupported(graph, input, config, options)
     if approver and to and approver != to:
         raise Fatal("`approver` and `to` are two names for the same option of run(). Pass only one of them")
+
     asked = approver or to or current_approver.get()
     if node_output.get():
         with metering(task._attempt, cost), approving(asked, was_ignored=False):
@@ -84,9 +85,11 @@ async def run(
     saver = Saver(thread, getattr(graph.checkpointer, "serde", None))
     graph = copy.copy(graph)
     graph.checkpointer = saver
+
     kept = Memory(task, graph, input, memory)
     own = Run(task, graph, config, options, saver, View(stream), kept, Inbox(task._attempt))
     questions = Questions(task, own.view, asked, approvals)
+
     token = _graph_approver.set(asked)
     try:
         with metering(task._attempt, cost), approving(asked, was_ignored=not to):
@@ -96,6 +99,7 @@ async def run(
         raise
     finally:
         _graph_approver.reset(token)
+
     await _show_withheld(task, own.view, result)
     own.memory.keep(saver, state)
     return result
@@ -137,22 +141,26 @@ def _configurable(graph: Graph, config: RunnableConfig) -> Object:
 def _refuse_unsupported(graph: Graph, input: Any, config: RunnableConfig, options: Object) -> None:
     if not isinstance(graph, Pregel):
         raise Fatal(f"run() needs a compiled graph or an entrypoint, not a {type(graph).__name__}")
+
     if names := [name for name in _OWN_OPTIONS if name in options]:
         raise Fatal(
             f"run() does not accept {names[0]}, because run() controls how the graph is streamed: remove that "
             "option"
         )
+
     if options.get("steering"):
         raise Fatal(
             "run() has no `steering` option for graphs. To receive steering messages, add "
             "`muster_agents.langgraph.steering` to your graph as a node that runs before the model. With "
             "`create_agent`, pass `middleware=[before_model(steering)]` instead"
         )
+
     if names := [name for name in _TIME_TRAVEL if _configurable(graph, config).get(name)]:
         raise Fatal(
             f"run() does not accept {names[0]} in the config, because Muster manages the graph's checkpoints. To "
             "return to an earlier state, regenerate a turn or retry a task"
         )
+
     if isinstance(input, Command) and input.resume is not None:
         raise Fatal(
             "run() does not accept Command(resume=…). Each interrupt becomes a question of the task, so "
@@ -161,14 +169,17 @@ def _refuse_unsupported(graph: Graph, input: Any, config: RunnableConfig, option
 
 
 async def _run_to_end(run: Run, input: Any, questions: Questions) -> tuple[Any, Any]:
-    """Returns the graph's result and its whole state."""
+    """Runs the graph and answers its interrupts until it ends. Returns the graph's result and its full state."""
     while True:
         stop = await Invocation(run, input).until_stop()
         state = await run.graph.aget_state(run.config)
         if stop is None:
+            # The step was recorded by an older release, which did not store why the graph stopped.
             if not state.tasks:
                 return state.values, state.values
-            answers = {it.id: await questions.ask_as_before(it.value) for it in state.interrupts}
+            answers = {
+                interrupt.id: await questions.ask_as_before(interrupt.value) for interrupt in state.interrupts
+            }
         else:
             # The state may still list an interrupt that has been answered.
             interrupts = {it.id: it for it in state.interrupts if it.id in stop["interrupts"]}
@@ -180,7 +191,7 @@ async def _run_to_end(run: Run, input: Any, questions: Questions) -> tuple[Any, 
 
 
 def _static_prompt(subgraphs: list[str], next_nodes: tuple[str, ...]) -> str | None:
-    """The question for an `interrupt_before` or `interrupt_after`."""
+    """Returns the question to ask for an `interrupt_before` or `interrupt_after`."""
     if subgraphs:
         return f"Go on with {', '.join(subgraphs)}?"
     return f"Run {', '.join(dict.fromkeys(next_nodes))}?" if next_nodes else None

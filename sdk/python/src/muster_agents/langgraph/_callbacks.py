@@ -1,4 +1,7 @@
-"""Follows a graph's nodes and model calls through LangChain's callbacks, and decides which calls are private."""
+"""Tracks a graph's nodes and model calls through LangChain's callbacks.
+
+It also decides which calls are *private*, which means that their output is not written to the task's stream.
+"""
 
 import asyncio
 import concurrent.futures
@@ -25,13 +28,14 @@ from ._replies import ModelFailures, finish_reason_of
 from ._usage import Request, Usage
 from ._view import View
 
-# The nodes of an agent's middleware.
+# Matches the names of the nodes that run an agent's middleware.
 _HOOK = re.compile(r"\.(before|after)_(agent|model)$|^(pre|post)_model_hook$")
 # The functions in which `create_agent` calls its model, inside all of the middleware's `wrap_model_call` hooks.
 _AGENT_REQUESTS = ("_execute_model_async", "_execute_model_sync")
-# LangGraph runs a node and then its edges as one sequence.
+# LangGraph runs a node and its edges as one sequence, so every item after the first is an edge.
 _EDGE_TAG = re.compile(r"seq:step:(?!1$)")
-# A thread cannot know whether the event loop, which stores the steps, is blocked by waiting for that very thread.
+# A thread waits only this long for the event loop to respond, because the loop may be blocked waiting for
+# that thread.
 _THREAD_WAIT_SECONDS = 2
 
 _Wait = Callable[[], Coroutine[Any, Any, None]]
@@ -39,7 +43,7 @@ _Wait = Callable[[], Coroutine[Any, Any, None]]
 
 @dataclass(frozen=True)
 class _Run:
-    """What LangChain calls a run: a node, or a chain, tool or model call inside it."""
+    """A run in LangChain's sense: a node, or a chain, tool or model call inside a node."""
 
     node: Node | None = None
     is_node: bool = False
@@ -51,10 +55,11 @@ def node_id_in(metadata: Mapping[str, Any] | None) -> str:
 
 
 def _hides_children(parent: _Run) -> bool:
-    """Whether a run that begins now is private because of where it begins.
+    """Returns whether a run that begins now is private because of where it begins.
 
-    In a node of `create_agent`, only the call stack tells the agent's own request from one that a middleware makes.
-    If LangChain renames those functions, nothing leaks: the answer is then shown when its node ends.
+    In a node of `create_agent`, only the call stack distinguishes the agent's own request from a
+    middleware's. If LangChain renames those functions, nothing leaks. The answer is then written when its
+    node ends.
     """
     if parent.is_private or not (parent.is_node and parent.node and parent.node.is_of_agent):
         return parent.is_private
@@ -62,7 +67,7 @@ def _hides_children(parent: _Run) -> bool:
 
 
 class Callbacks(BaseCallbackHandler):
-    """It is called in the thread of whatever it is told about."""
+    """Receives LangChain's events. Each method runs in the thread in which its event happens."""
 
     run_inline = True
     raise_error = True
@@ -90,7 +95,8 @@ class Callbacks(BaseCallbackHandler):
         metadata: dict[str, Any] | None = None,
         **kwargs: Any,
     ) -> None:
-        parent, id = self._runs.get(parent_run_id), node_id_in(metadata)
+        parent = self._runs.get(parent_run_id)
+        id = node_id_in(metadata)
         if parent and metadata and id and not (parent.node and id in parent.node.lineage):
             self._start_node(run_id, parent, metadata, inputs)
         else:
@@ -153,7 +159,7 @@ class Callbacks(BaseCallbackHandler):
             self._journal.add_chunk(run.node, run_id, chunk.message)
 
     def on_llm_end(self, response: LLMResult, *, run_id: UUID, **kwargs: Any) -> None:
-        first = next((it for choices in response.generations for it in choices), None)
+        first = next((choice for choices in response.generations for choice in choices), None)
         reply = first.message if isinstance(first, ChatGeneration) else None
         if (request := self._requests.get(run_id)) and isinstance(reply, AIMessage):
             self.failures.last_reason = finish_reason_of(reply)
@@ -177,7 +183,8 @@ class Callbacks(BaseCallbackHandler):
         self._runs[id] = _Run(parent.node, is_private=is_private)
 
     def _start_node(self, run_id: UUID, parent: _Run, metadata: Mapping[str, Any], state: Any) -> None:
-        id, name = node_id_in(metadata), metadata["langgraph_node"]
+        id = node_id_in(metadata)
+        name = metadata["langgraph_node"]
         ns = metadata["langgraph_checkpoint_ns"].rpartition("|")[0]
         outer = parent.node.lineage if parent.node else frozenset()
         node = Node(id, name, ns, outer | {id}, _hides_children(parent))
@@ -185,6 +192,7 @@ class Callbacks(BaseCallbackHandler):
         self._runs[run_id] = _Run(node, True, node.is_private or bool(_HOOK.search(name)))
         if not node.is_private:
             self._view.note_state(state)
+
         stored = self._journal.start_node(node)
         if name != START:
             self._wait(run_id, functools.partial(self._admit, node, stored))
@@ -196,7 +204,7 @@ class Callbacks(BaseCallbackHandler):
                 await asyncio.wrap_future(stored)
             await self._usage.admit(node)
         except asyncio.CancelledError:
-            # LangChain tells of no end for what has not begun.
+            # LangChain reports no end for a node that has not begun.
             self._journal.end_node(node, has_failed=True)
             raise
 
@@ -213,7 +221,7 @@ class Callbacks(BaseCallbackHandler):
             self._usage.report(request, result)
 
     def _wait(self, run_id: UUID, wait: _Wait) -> None:
-        """Has the run that begins wait, unless it blocks the event loop."""
+        """Makes the starting run wait for `wait`, unless that would block the event loop."""
         if threading.get_ident() == self._loop_thread:
             self.gate.waits[run_id] = wait
         elif self._is_loop_running():
@@ -242,7 +250,9 @@ class Callbacks(BaseCallbackHandler):
 
 
 class _Gate(BaseCallbackHandler):
-    """Lets a node or a model call in the event loop wait. LangChain calls it after `Callbacks`, which runs inline."""
+    """Delays a node or model call that runs in the event loop. LangChain calls it after the inline
+    `Callbacks`.
+    """
 
     def __init__(self) -> None:
         self.waits: dict[UUID, _Wait] = {}
@@ -253,7 +263,8 @@ class _Gate(BaseCallbackHandler):
 
     async def on_chain_start(self, *args: Any, run_id: UUID, **kwargs: Any) -> None:
         wait = self.waits.pop(run_id, None)
-        # For code that blocks the event loop, LangChain runs this in another loop.
+        # For code that blocks the event loop, LangChain calls this method in another loop, where it must not
+        # wait.
         if wait and asyncio.get_running_loop() is self.loop:
             await wait()
 

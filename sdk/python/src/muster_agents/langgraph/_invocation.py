@@ -1,7 +1,8 @@
-"""Runs a graph from an input or from answers up to its next stop, while steps record what it does.
+"""Runs a graph from an input or from answers until it next stops, and records its progress in steps.
 
-The graph runs in the background. A step streams its output until there are rows, and returns those. A replay gives the
-recorded rows to the saver, and the first step without a record resumes the graph from them.
+The graph runs in the background. Each step streams the graph's output until the checkpointer has new rows
+(JSON records of checkpoints and node writes), and returns those rows. A replay loads the recorded rows into
+the checkpointer, and the first step without a record resumes the graph from them.
 """
 
 import asyncio
@@ -39,16 +40,16 @@ from ._view import View
 _STEP = "graph"
 # A node's writes wait this long for the checkpoint that usually follows, so that both need only one step.
 _BATCH_SECONDS = 0.02
-# Tells a subgraph that its parent resumes.
+# The config key that tells a subgraph that its parent is resuming.
 _RESUMING = "__pregel_resuming"
-# The channels that tell which nodes are due: by an edge, and by a `Send`.
+# The channels that say which nodes run next, because of an edge or of a `Send`.
 _EDGE_TO = "branch:to:"
 _SENDS = "__pregel_tasks"
 
 
 @dataclass
 class Run:
-    """What the invocations of one call of `run` share."""
+    """The state that all invocations within one call of `run` share."""
 
     task: Task
     graph: Graph
@@ -58,12 +59,12 @@ class Run:
     view: View
     memory: Memory
     inbox: Inbox
-    # From its first step. The others have it as their id.
+    # The first step generates this id, and the later steps use it as their step id.
     id: str | None = None
 
 
 class Invocation:
-    """`input` is `...` for the conversation."""
+    """One call of the graph's `astream`. `input` is `...` if the graph should receive the conversation."""
 
     def __init__(self, run: Run, input: Any) -> None:
         self._run = run
@@ -78,13 +79,17 @@ class Invocation:
         self._stored: Future[None] | None = None
 
     async def until_stop(self) -> Stop | None:
-        """Returns the journal's stop, or None after a step of an older library, which is one superstep."""
+        """Returns why the graph stopped, or None after a step from an older release, which covers one
+        superstep.
+        """
         run = self._run
-        # The graph's nodes wait for a budget, in place of the steps that record them.
+        # The graph's nodes wait for a budget, so the steps that record them do not have to.
         token = only_records.set(True)
+
         try:
             while True:
-                # By its arguments a replay tells the first step from those of the task's other runs.
+                # The arguments let a replay distinguish this first step from those of the task's other graph
+                # runs.
                 arguments = () if run.id else (run.graph.get_name(), _comparable(self._input))
                 record: StepResult | list[Any] = await run.task.step(
                     Step(_STEP, id=run.id), self._step, *arguments
@@ -93,7 +98,8 @@ class Invocation:
                     run.saver.load_tables(record)
                     run.memory.skip()
                     return None
-                # Not earlier, so that parallel runs begin their first steps in the order of their calls.
+                # The memory is loaded only now, so that parallel runs begin their first steps in the order of
+                # their calls.
                 await run.memory.load(run.saver)
                 run.id = run.id or record["run"]
                 run.view.load(record)
@@ -114,7 +120,8 @@ class Invocation:
     def on_load(self, config: RunnableConfig, saved: CheckpointTuple) -> CheckpointTuple:
         given = config["configurable"]
         if given.get(_RESUMING) and saved.metadata.get("parents") != given.get("checkpoint_map"):
-            # A subgraph with its own memory had not begun. It would ignore its input, and return its last result.
+            # This subgraph has its own memory and had not begun. If it resumed, it would ignore its input and
+            # return its last result.
             given[_RESUMING] = False
             self._limits.forget(given["checkpoint_ns"])
         self._run.view.note_state(saved.checkpoint["channel_values"])
@@ -137,26 +144,32 @@ class Invocation:
                 "state. Muster finds the saved state by the graph's name or the `memory` option. If you changed "
                 "either one, undo the change"
             )
+
         self._has_replayed = True
         self._run.saver.load(record)
         for row in record.get("rows", ()):
             self._limits.count(row)
-        # The input is in the rows, but an answer only once its node has finished.
+
+        # The rows already contain the input. They contain an answer only after its node has finished.
         if not (isinstance(self._input, Command) and self._input.resume):
             self._input = None
 
     def _check_due_nodes(self) -> None:
-        """LangGraph would pass over a node that a deploy has renamed or removed, and end as if all were done."""
+        """Fails if a node that must run next no longer exists. LangGraph would skip it, and end as if it were
+        done.
+        """
         run = self._run
         if not (saved := run.saver.get_tuple({"configurable": {"thread_id": run.saver.thread}})):
             return
         writes = [write[1:] for write in saved.pending_writes or ()]
+
         for channel, value in [*saved.checkpoint["channel_values"].items(), *writes]:
-            due = [channel.removeprefix(_EDGE_TO)] if channel.startswith(_EDGE_TO) else []
-            if channel == _SENDS:
-                due = [
-                    it.node for it in (value if isinstance(value, list) else [value]) if isinstance(it, Send)
-                ]
+            due = []
+            if channel.startswith(_EDGE_TO):
+                due = [channel.removeprefix(_EDGE_TO)]
+            elif channel == _SENDS:
+                sends = value if isinstance(value, list) else [value]
+                due = [send.node for send in sends if isinstance(send, Send)]
             if missing := [name for name in due if name not in run.graph.nodes]:
                 raise ReplayDiverged(
                     f"the graph no longer has the node {missing[0]!r}, which this task must run next: "
@@ -164,10 +177,11 @@ class Invocation:
                 )
 
     async def _step(self, *_: Any) -> Any:
-        """Only a step's next try can take output back.
+        """The function of each step. It streams the graph's output, and returns the new rows.
 
-        So a try that has shown a discarded reply runs to its end, and leaves its result and its corrected output to
-        the next try. No request is repeated.
+        Only a step's next try can discard streamed output. If the graph discards a reply that was already
+        streamed, this try therefore runs to its end, and saves its result and corrected output for the next
+        try. No model request is repeated.
         """
         state = self._run.task._attempt.scope().state
         if "corrected" in state:
@@ -184,13 +198,19 @@ class Invocation:
                     "the graph has discarded a reply that clients have already received. The task restarts its "
                     "stream to remove that reply",
                 )
+
         if started := [request for row in result.get("rows", ()) for request in row.pop("started", ())]:
             state["started"] = json.dumps(started)
         return result
 
     async def _show_entries(self) -> tuple[Entry, bool]:
-        """Returns the entries of one step, and whether readers have got parts that were withdrawn."""
-        journal, recorded, needs_correction = self._journal or await self._start(), Entry(), False
+        """Streams the entries of one step. Returns them, and whether readers received parts that were
+        withdrawn.
+        """
+        journal = self._journal or await self._start()
+        recorded = Entry()
+        needs_correction = False
+
         while not recorded.ends_step:
             await self._usage.until_ready(journal)
             await self._changed.until(lambda: not journal.would_end_step_early(), _BATCH_SECONDS)
@@ -200,17 +220,19 @@ class Invocation:
             for withdrawn in entry.withdrawn:
                 entry.output.remove(withdrawn)
                 needs_correction |= recorded.output.remove(withdrawn)
-            for part in () if needs_correction else entry.output.parts:
-                await self._run.task.part(part)
+            if not needs_correction:
+                for part in entry.output.parts:
+                    await self._run.task.part(part)
             recorded.extend(entry)
+
         await self._usage.await_reports()
         self._usage.raise_if_refused()
         return recorded, needs_correction
 
     def _result_of(self, recorded: Entry) -> Object:
-        identity: StepResult = (
-            {} if self._run.id else {"run": uuid.uuid4().hex[:8], "after": self._run.memory.upto}
-        )
+        identity: StepResult = {}
+        if not self._run.id:
+            identity = {"run": uuid.uuid4().hex[:8], "after": self._run.memory.upto}
         fields: StepResult = {
             **identity,
             "rows": recorded.rows,
@@ -226,6 +248,7 @@ class Invocation:
             self._check_due_nodes()
         if self._input is ...:
             self._input = await self._run.memory.conversation()
+
         loop = asyncio.get_running_loop()
         self._journal = Journal(
             self._run.view, self._run.inbox, lambda: loop.call_soon_threadsafe(self._changed.notify)
@@ -240,6 +263,7 @@ class Invocation:
         node_steering.set(lambda: self._run.inbox.take(_calling_node()))
         node_key.set(_idempotency_key)
         node_started.set(lambda request: journal.note_started(_calling_node(), request))
+
         try:
             journal.stop(self._run.saver.values.store(await self._result(callbacks)))
         except Exception as error:
@@ -250,8 +274,9 @@ class Invocation:
             raise
 
     async def _result(self, callbacks: Callbacks) -> Any:
-        """What `ainvoke` would return, without what cannot be stored."""
-        run, result = self._run, None
+        """Runs the graph, and returns what `ainvoke` would return, without the values that cannot be stored."""
+        run = self._run
+        result = None
         config = _with_callbacks(run.config, [callbacks, callbacks.gate])
         # The mode "messages" makes models stream, and gives each message an id.
         own = {"stream_mode": ["messages", "values"], "subgraphs": True, "durability": "sync"}
@@ -260,6 +285,7 @@ class Invocation:
             is_interrupt = isinstance(data, dict) and "__interrupt__" in data
             if mode == "values" and not namespace and not is_interrupt:
                 result = data
+
         if isinstance(options["output_keys"], str) or result is None:
             return result
         channels = run.graph.channels
@@ -275,7 +301,7 @@ class Invocation:
 
 
 def _comparable(input: Any) -> Any:
-    """Without the ids of messages, which are drawn anew in a replay."""
+    """Returns the input without the ids of its messages, which are generated again in a replay."""
     match input:
         case BaseMessage():
             return input.content
@@ -293,7 +319,9 @@ def _calling_node() -> str:
 
 
 def _idempotency_key() -> str:
-    """A node's id comes from its checkpoint, which is stored before the node runs."""
+    """Returns the node's id. It is stable, because it derives from a checkpoint that is stored before the
+    node runs.
+    """
     if id := _calling_node():
         return id
     raise Fatal("in a graph, idempotency_key() can only be called inside a node or a @task")

@@ -1,12 +1,15 @@
-"""Puts what a running graph does in the order in which steps may record it. It does no I/O, and serves any thread.
+"""Queues a running graph's output and checkpointer rows in the order in which steps may safely record them.
 
-A step makes all output before it final, and the graph resumes from whatever rows are recorded. So these wait:
+A step makes all earlier output permanent, and a replay resumes the graph from whatever rows were recorded. The
+journal therefore delays the following:
 
-- A checkpoint, until a node runs from it. A resumed graph passes the static interrupts at its last checkpoint, and
-  from the one before it comes to them again.
-- A node's `interrupt()`, until the graph has stopped. Up to then the earlier answers fit the recorded rows.
-- The output of a node that runs beside others, until its writes.
-- Everything else while a model's reply is being streamed, so that no step keeps half of it.
+- A checkpoint, until a node starts from it. A resumed graph skips the static interrupts at its last checkpoint, but
+  reaches them again if it resumes from the previous one.
+- A node's `interrupt()`, until the graph has stopped. Until then, the earlier answers match the recorded rows.
+- The output of a node that runs in parallel with others, until the node's writes arrive.
+- Everything else while a model's reply is being streamed, so that no step records half of a reply.
+
+This module does no I/O, and any thread may call it.
 """
 
 import threading
@@ -30,14 +33,14 @@ from ._steering import Inbox
 from ._view import Output, View, content_parts
 
 _ERROR = "__error__"
-# Accompanies the error of a node that has an error handler.
+# This write accompanies the error of a node that has an error handler.
 _ERROR_SOURCE = "__error_source_node__"
 _INTERRUPT = "__interrupt__"
 
 
 @dataclass
 class Reply:
-    """What a model call has shown, in case that has to be taken back."""
+    """The output of one model call, which is tracked in case it has to be withdrawn."""
 
     output: Output = field(default_factory=Output)
     phases: Phases = field(default_factory=Phases)
@@ -53,28 +56,29 @@ class Node:
     name: str
     # The namespace of its graph.
     ns: str
-    # Its own id, and those of the nodes that it runs in.
+    # The node's own id, and the ids of the nodes that it runs inside.
     lineage: frozenset[str]
     is_private: bool
     counters: Object = field(default_factory=dict)
-    # Whether running it again would repeat a model call, or a tool other than the one that it is in.
+    # Whether running the node again would repeat a model call, or a tool other than the one that it is now
+    # in.
     has_effects: bool = False
     has_called_tool: bool = False
-    # Whether it belongs to `create_agent`, where a reply counts only if the node returns it.
+    # Whether the node belongs to `create_agent`, where a reply only counts if the node returns it.
     is_of_agent: bool = False
-    # By their model calls, until the node has finished.
+    # The replies by model call, until the node has finished.
     replies: defaultdict[Hashable, Reply] = field(default_factory=lambda: defaultdict(Reply))
 
 
 @dataclass
 class Entry:
-    """What no step may end within."""
+    """Output and rows that must be recorded in the same step."""
 
     output: Output = field(default_factory=Output)
     rows: list[Row] = field(default_factory=list)
     # The replies in earlier entries that turned out not to be part of the answer.
     withdrawn: list[Output] = field(default_factory=list)
-    # Why the graph has stopped, or failed.
+    # The reason why the graph stopped, or the error with which it failed.
     stop: Stop | None = None
     error: BaseException | None = None
 
@@ -86,7 +90,8 @@ class Entry:
         self.output.extend(later.output)
         self.rows += later.rows
         self.withdrawn += later.withdrawn
-        self.stop, self.error = later.stop or self.stop, later.error or self.error
+        self.stop = later.stop or self.stop
+        self.error = later.error or self.error
 
 
 class Journal:
@@ -98,33 +103,35 @@ class Journal:
         self._earlier_texts = dict(view.unfinished_texts)
         self._nodes: dict[str, Node] = {}
         self._running: dict[str, Node] = {}
-        # The nodes that have ended, and whose writes have not come.
+        # The nodes that have ended, but whose writes have not arrived yet.
         self._unwritten: dict[str, Node] = {}
-        # For the next step, and what follows the reply that is being streamed.
+        # The entries for the next step, and the entries that wait for the streaming reply to end.
         self._ready: list[Entry] = []
         self._deferred: list[Entry] = []
         self._streaming: Hashable = None
-        # By the model call or write that it comes from.
+        # The buffered output of parallel nodes, by the model call or write that produced it.
         self._held: dict[Hashable, tuple[Node, Output]] = {}
-        # By namespace, what waits for its next node; and the node that runs that subgraph.
+        # For each graph namespace, the entry that waits for its next node, and the id of the node that runs
+        # that subgraph.
         self._before_node: dict[str, Entry] = {}
         self._owners: dict[str, str] = {}
         self._before_stop = Entry()
         self._interrupts: list[str] = []
         self._stopped_subgraphs: dict[str, None] = {}
-        # By their keys, the requests of started children that no row has yet.
+        # The requests of started child tasks that are not in a row yet, by idempotency key.
         self._started: dict[str, tuple[Node, TaskRequest]] = {}
         # Completes once the last ready rows are stored.
         self._stored: Future[None] | None = None
-        # Whether rows will come soon that could share a step with the ready ones.
+        # Whether more rows are expected soon, which could share a step with the ready ones.
         self.expects_rows = True
 
     # Nodes
 
     def start_node(self, node: Node) -> Future[None] | None:
-        """Returns what the node has to wait for, so that nothing before it can run again."""
+        """Returns a future that the node must wait for, so that no earlier node can run again after a crash."""
         with self._lock:
-            self._nodes[node.id] = self._running[node.id] = node
+            self._nodes[node.id] = node
+            self._running[node.id] = node
             if node.name == START:
                 return None
             if entry := self._before_node.pop(node.ns, None):
@@ -138,31 +145,41 @@ class Journal:
             self._running.pop(node.id, None)
             if has_failed:
                 self._withdraw(node, list(node.replies))
-                self._held = {key: held for key, held in self._held.items() if node.id not in held[0].lineage}
+                self._held = {
+                    source: (writer, output)
+                    for source, (writer, output) in self._held.items()
+                    if node.id not in writer.lineage
+                }
             elif node.name != START:
                 self._unwritten[node.id] = node
             self._on_change()
 
     def is_idle_but_for(self, ids: Set[str]) -> bool:
-        """Whether nothing runs except these nodes, and those that they run in."""
+        """Returns whether nothing is running except these nodes and the nodes that they run inside."""
         with self._lock:
             return self._running.keys() <= {outer for id in ids for outer in self._nodes[id].lineage}
 
     def can_resume_at(self, ids: Set[str]) -> bool:
-        """Whether a replay would repeat nothing if the graph ended before these nodes have begun."""
+        """Returns whether a replay would repeat no work if the graph ended before these nodes begin."""
         with self._lock:
             is_recorded = not (self._ready or self._deferred or self._unwritten)
             has_effects = any(node.has_effects for node in self._running.values())
             return is_recorded and not has_effects and self.is_idle_but_for(ids)
 
     def stop_subgraph(self, node: Node) -> None:
-        """A static interrupt passes through a node. It is that node's own if its subgraph has not left a checkpoint."""
+        """Handles a static interrupt that passes through a node.
+
+        The interrupt comes from the node's own subgraph if that subgraph has a checkpoint from which no node
+        has started.
+        """
         with self._lock:
             if any(self._owners.get(ns) == node.id for ns in self._before_node):
                 self._stopped_subgraphs[node.name] = None
 
     def note_started(self, node_id: str, request: TaskRequest) -> None:
-        """A child is recorded with its node's writes, so a retry either runs that node again or continues the child."""
+        """Records a child with its node's writes, so a retry either runs the node again or continues the
+        child.
+        """
         with self._lock:
             self._started[request["key"]] = (self._nodes[node_id], request)
 
@@ -175,9 +192,11 @@ class Journal:
 
     def add_writes(self, row: Row, writes: Writes) -> None:
         channels = dict(writes)
-        # LangGraph would take a node for finished if its edge has failed, and the next try has to run it again.
+        # If a node's edge has failed, LangGraph would treat the node as finished, but the next try must run
+        # it again.
         if _ERROR in channels and _ERROR_SOURCE not in channels:
             return
+
         with self._lock:
             node = self._nodes.get(row["task"])
             if keys := [key for key, (by, _) in self._started.items() if row["task"] in by.lineage]:
@@ -189,7 +208,7 @@ class Journal:
             elif node and node.name != START:
                 self._finish_node(node, {**row, "counters": node.counters} if node.counters else row, writes)
             else:
-                # The graph's input, or the writes of a node from its cache.
+                # These writes are the graph's input, or a node's cached writes.
                 entry = self._before_node.setdefault(row["ns"], Entry())
                 entry.rows.append(row)
                 owner = self._nodes.get(self._owners.get(row["ns"], ""))
@@ -223,7 +242,7 @@ class Journal:
                 self._add_output(node, call, Output(parts))
 
     def end_call(self, node: Node, call: Hashable, message: BaseMessage | None) -> None:
-        """Without a message, the call has failed."""
+        """Ends a model call. `message` is None if the call failed."""
         with self._lock:
             reply = node.replies[call]
             if message is None:
@@ -235,9 +254,9 @@ class Journal:
                 self._end_streaming()
 
     def write(self, node_id: str, part: WorkerPart) -> None:
-        """For a node that writes to the task itself."""
+        """Adds a part that a node has written directly to the task."""
         with self._lock:
-            # LangGraph cannot tell which node is calling from outside its context.
+            # Outside its context, LangGraph cannot tell which node is calling, so the newest node is assumed.
             node = self._nodes.get(node_id) or next(reversed(self._nodes.values()))
             self._add_output(node, object(), Output([part]))
 
@@ -251,7 +270,10 @@ class Journal:
             return self.expects_rows and self._has_rows()
 
     def take(self) -> tuple[Entry, Future[None] | None]:
-        """The ready entries up to the last with rows, and what to complete once a step has stored those."""
+        """Removes the ready entries up to the last one with rows, and returns them merged.
+
+        Also returns the future that the caller must complete once a step has stored the rows.
+        """
         with self._lock:
             ends = [place for place, entry in enumerate(self._ready, 1) if entry.ends_step]
             count = ends[-1] if ends else len(self._ready)
@@ -263,7 +285,11 @@ class Journal:
             return taken, self._stored if ends else None
 
     def _note_written(self, id: str, is_finished: bool) -> None:
-        """An interrupted node is recorded only when the graph stops. One without effects may as well run again."""
+        """Marks a node's writes as received.
+
+        An interrupted node is recorded only when the graph stops. If it has no effects, it may just as well
+        run again.
+        """
         for node in list(self._unwritten.values()):
             if id in node.lineage and (is_finished or not node.has_effects):
                 del self._unwritten[node.id]
@@ -278,7 +304,7 @@ class Journal:
             return
         if entry.ends_step and not self._has_rows():
             self._stored = Future()
-            # So that a node which is cancelled does not cancel it for the others.
+            # A running future cannot be cancelled, so one cancelled node does not cancel it for the others.
             self._stored.set_running_or_notify_cancel()
         self._ready.append(entry)
         self._on_change()
@@ -290,10 +316,11 @@ class Journal:
     def _withdraw(self, node: Node, calls: list[Hashable]) -> None:
         for call in calls:
             output = node.replies.pop(call).output
-            self._view.forget(set(output.keys).difference(*(it.output.keys for it in node.replies.values())))
+            remaining_keys = (reply.output.keys for reply in node.replies.values())
+            self._view.forget(set(output.keys).difference(*remaining_keys))
             self._held.pop(call, None)
             if output.parts:
-                # Ahead of the deferred entries, whose step would make the reply final.
+                # This goes ahead of the deferred entries, whose step would make the reply permanent.
                 self._ready.append(Entry(withdrawn=[output]))
                 self._on_change()
             if self._streaming == call:
@@ -306,10 +333,12 @@ class Journal:
             written = messages_in([value for channel, value in writes if channel == "messages"])
             kept = {newest.get(str(message.text)) for _, message in written}
             self._withdraw(node, [call for call in node.replies if call not in kept])
+
         node.replies.clear()
         entry = Entry(self._release(lambda inner: node.id in inner.lineage))
         for ns in [ns for ns in self._before_node if self._owners.get(ns) == node.id]:
             entry.extend(self._before_node.pop(ns))
+
         entry.output.parts += self._inbox.pop_written(writes)
         if not node.is_private:
             entry.output.extend(self._view.of_writes(writes))
@@ -334,12 +363,13 @@ class Journal:
 
     def _end_streaming(self) -> None:
         self._streaming = None
-        deferred, self._deferred = self._deferred, []
+        deferred = self._deferred
+        self._deferred = []
         for entry in deferred:
             self._add(entry)
 
     def _release(self, is_due: Callable[[Node], bool]) -> Output:
-        """The held output of some nodes, node by node."""
+        """Removes and returns the buffered output of the matching nodes, grouped by node."""
         by_node: dict[str, Output] = {}
         for source in [source for source, (node, _) in self._held.items() if is_due(node)]:
             node, output = self._held.pop(source)
@@ -353,10 +383,12 @@ class Journal:
 
 
 def _without_repeated(parts: list[WorkerPart], earlier_text: str) -> list[WorkerPart]:
-    """A node runs again from its top after an `interrupt()`, and may begin with the text that it has written before."""
+    """Drops text that the node has written before. After an `interrupt()`, a node runs again from its start."""
     if not earlier_text or not text_of(parts).startswith(earlier_text):
         return parts
-    left, rest = len(earlier_text), []
+
+    left = len(earlier_text)
+    rest = []
     for part in parts:
         text = text_of([part])
         if not left:

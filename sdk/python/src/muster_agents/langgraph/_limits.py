@@ -1,4 +1,6 @@
-"""Lets a graph's limits go on counting after a lost worker or a failed try. LangGraph would begin anew at a resume."""
+"""Keeps a graph's limits counting across a crash or a failed try. LangGraph would reset them when the graph
+resumes.
+"""
 
 from collections import Counter, defaultdict
 from typing import Any
@@ -9,7 +11,7 @@ from langgraph.checkpoint.base import CheckpointTuple
 from .._shared.values import Object
 from ._records import Row
 
-# The channels in which LangChain's middleware counts towards a `run_limit`. No checkpoint has them.
+# The channels in which LangChain's middleware counts towards a `run_limit`. Checkpoints do not store them.
 _COUNTERS = ("run_model_call_count", "run_tool_call_count")
 # LangGraph applies the writes with this id to a checkpoint as it loads it.
 _NO_TASK = "00000000-0000-0000-0000-000000000000"
@@ -20,17 +22,22 @@ def counters_in(update: Any) -> Object:
 
 
 class _RecursionLimit(int):
-    """Is lower only for the graph that resumes, which adds it to its step. Subgraphs inherit the whole limit."""
+    """A recursion limit that is reduced by `used` only once, when the resuming graph adds it to its step
+    number.
+
+    Subgraphs therefore inherit the full limit.
+    """
 
     used = 0
 
     def __radd__(self, step: int) -> int:
-        used, self.used = self.used, 0
+        used = self.used
+        self.used = 0
         return step + int(self) - used
 
 
 class Limits:
-    """What earlier attempts have used, by namespace."""
+    """The supersteps and middleware counters that earlier attempts have used, by graph namespace."""
 
     def __init__(self) -> None:
         self._supersteps: Counter[str] = Counter()
@@ -39,7 +46,8 @@ class Limits:
     def count(self, row: Row) -> None:
         if row.get("is_input"):
             self.forget(row["ns"])
-        self._supersteps[row["ns"]] += "checkpoint" in row
+        if "checkpoint" in row:
+            self._supersteps[row["ns"]] += 1
         self._counters[row["ns"]] |= row.get("counters", {})
 
     def forget(self, ns: str) -> None:
@@ -47,12 +55,16 @@ class Limits:
         self._counters.pop(ns, None)
 
     def restore(self, config: RunnableConfig, saved: CheckpointTuple) -> CheckpointTuple:
-        """For a graph that loads its checkpoint. It passes its own `config`, and reads the limit afterwards."""
+        """Applies the used counts to a graph that is loading its checkpoint.
+
+        The graph passes its own `config`, and reads the recursion limit from it afterwards.
+        """
         if "recursion_limit" not in config:
             return saved
         ns = saved.config["configurable"]["checkpoint_ns"]
         if used := self._supersteps.pop(ns, 0):
-            config["recursion_limit"] = limit = _RecursionLimit(config["recursion_limit"])
+            limit = _RecursionLimit(config["recursion_limit"])
             limit.used = used
+            config["recursion_limit"] = limit
         counters = [(_NO_TASK, name, count) for name, count in self._counters.pop(ns, {}).items()]
         return saved._replace(pending_writes=[*(saved.pending_writes or ()), *counters])

@@ -1,4 +1,6 @@
-"""Decides under which name a graph's state passes from turn to turn, and what the graph is given on top of it."""
+"""Saves a graph's state from one conversation turn to the next, and builds the graph's input from the new
+turns.
+"""
 
 from collections.abc import Mapping
 from typing import Any
@@ -27,14 +29,15 @@ Graph = Pregel[Any, Any, Any, Any]
 
 _NO_RESULT = "[No result]"
 _NO_ANSWER = "[No answer]"
-# The error of LangChain's `PIIMiddleware`, which would raise it again in each turn that has the same message.
+# The error of LangChain's `PIIMiddleware`, which would raise it again in every turn that includes the same
+# message.
 _BLOCKED = "PIIDetectionError"
-# The names that a turn's runs have taken.
+# The memory names that the graph runs of an attempt are using.
 _taken: WeakKeyDictionary[Attempt, set[str]] = WeakKeyDictionary()
 
 
 class Memory:
-    """`name` is `...` if the caller has chosen none."""
+    """The saved state of one graph run. `name` is `...` if the caller has not chosen a name."""
 
     def __init__(self, task: Task, graph: Graph, input: Any, name: Any) -> None:
         self._task = task
@@ -42,11 +45,12 @@ class Memory:
         self._kept: GraphState = {}
         self._is_loaded = False
         self._reads_conversation = input is None
-        # Those that the graph's input is made of.
+        # The turns from which the graph's input is built.
         self._turns: list[Turn] = []
         attempt = task._attempt
         self._files = KeptFiles(attempt, openai_file, lambda text: {"type": "text", "text": text})
         self._taken = _taken.setdefault(attempt, set())
+
         if not attempt.task.get("conversation_id") or attempt.scope() is not attempt.replay.root:
             name = None
         elif name is ...:
@@ -57,6 +61,7 @@ class Memory:
                 f"two calls to run() in one turn cannot both have memory={name!r}, because they would overwrite "
                 "each other's saved state. Pass a different `memory` name to each call"
             )
+
         self._name: str | None = name
         if name is not None:
             self._taken.add(name)
@@ -66,10 +71,12 @@ class Memory:
             return
         if self._name is not None:
             self._kept = await self._task.state(self._name)
-        # Also in a replay, whose records have only the notes of the turns' files.
+
+        # A replay reads the turns too, because its records have only placeholders for their files.
         if self._reads_conversation:
             after = self.upto if self._continues else None
             self._turns = await read_turns(self._task._attempt, self._files.attachments, after=after)
+
         await self._files.load(self._kept, restores_new=True)
         saver.values.files = self._files
         saver.load(self._kept)
@@ -77,25 +84,25 @@ class Memory:
 
     @property
     def _continues(self) -> bool:
-        """Whether the graph's state has the earlier messages."""
+        """Whether the graph's saved state includes the earlier messages."""
         return self._name is not None and _collects_messages(self._graph)
 
     @property
     def upto(self) -> str | None:
-        """The turn whose state the graph has got."""
+        """The id of the turn that saved the state from which the graph starts."""
         return self._kept.get("upto")
 
     def skip(self) -> None:
-        """For a run that an older library has begun, without any state."""
+        """Skips loading, because an older release began this run without any saved state."""
         self._is_loaded = True
 
     async def conversation(self) -> Object:
-        """The default input: the messages that the graph's state does not have yet."""
+        """Returns the default input, which has the messages that the graph's state lacks."""
         self._turns = self._turns or await read_turns(self._task._attempt, after=self.upto)
         if not self._continues:
             return {"messages": self._history_of(self._turns).openai()}
         history = self._unseen_turns()
-        # Model APIs refuse a call without a result.
+        # Model APIs reject a tool call that has no result.
         results = [
             {"role": "tool", "tool_call_id": id, "content": _NO_RESULT} for id in self._kept.get("open", ())
         ]
@@ -109,7 +116,8 @@ class Memory:
         earlier = [without_message(turn) if self._was_blocked(turn) else turn for turn in turns]
         exchanges = self._history_of(earlier).exchanges()
         if exchanges and exchanges[-1].role == "user" and exchanges[-1].text != NO_MESSAGE:
-            # Otherwise both would be one message, and nodes that read the last would act on the earlier again.
+            # Without an answer between them, the two user messages would be merged, and nodes that read the
+            # last message would act on the earlier one again.
             earlier[-1] = {**earlier[-1], "parts": [{"type": "text", "text": _NO_ANSWER}]}
         return self._history_of([*earlier, own])
 
@@ -122,11 +130,11 @@ class Memory:
             self._task.keep({**kept, **saver.compact(), **self._files.field()}, self._name)
 
     async def give_up(self, error: Exception) -> None:
-        """After an error, so that the handler may run the graph again, or complete the turn without it."""
+        """Frees the memory name after an error, so the handler may run the graph again or finish without it."""
         self._taken.discard(self._name or "")
         if type(error).__name__ != _BLOCKED:
             return
-        # Another try would get the same verdict.
+        # Another try would be blocked in the same way.
         make_fatal(error)
         if self._name is not None:
             kept = await self._task.state(self._name)
@@ -134,7 +142,7 @@ class Memory:
 
 
 def _has_answers(input: Any) -> bool:
-    """Whether an input brings its own history, which the kept state would double."""
+    """Returns whether an input contains its own history, which the saved state would duplicate."""
     messages = input.get("messages") if isinstance(input, Mapping) else input
     return isinstance(messages, list) and any(map(_is_answer, messages))
 
@@ -147,14 +155,18 @@ def _is_answer(message: Any) -> bool:
 
 
 def _collects_messages(graph: Graph) -> bool:
-    """Whether the state has the earlier messages: in a channel with a reducer, or in an entrypoint's `previous`."""
+    """Returns whether the state accumulates messages, in a channel with a reducer or in an entrypoint's
+    `previous`.
+    """
     if channel := graph.channels.get("messages"):
         return not isinstance(channel, LastValue | EphemeralValue | AnyValue)
     return any("previous" in getattr(node.bound, "func_accepts", ()) for node in graph.nodes.values())
 
 
 def _open_calls(state: Any) -> list[str | None]:
-    """The calls at the end of the state's messages that have no result, as after a denied `interrupt_before`."""
+    """Returns the ids of the last message's tool calls that have no result, as after a denied
+    `interrupt_before`.
+    """
     answered = set()
     for _, message in reversed(messages_in(state)):
         if not isinstance(message, ToolMessage):

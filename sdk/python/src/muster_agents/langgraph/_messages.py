@@ -11,7 +11,7 @@ _ROLES = ("user", "human", "assistant", "ai", "tool", "system", "developer")
 
 
 def items_in(value: Any) -> Iterator[Any]:
-    """The messages as they are."""
+    """Yields the messages in a value without converting them."""
     match value:
         case BaseMessage():
             yield value
@@ -35,7 +35,11 @@ def id_of(item: Any) -> str | None:
 
 
 def messages_in(value: Any) -> list[tuple[Any, BaseMessage]]:
-    """Each message as it is, and as an object. Without an id, only its place tells whether it is of this turn."""
+    """Returns each message both unchanged and as a LangChain object.
+
+    A message without an id is skipped if it precedes the last user message, because it then belongs to an
+    earlier turn.
+    """
     found: list[tuple[Any, BaseMessage]] = []
     is_earlier = False
     for item in reversed(list(items_in(value))):

@@ -1,8 +1,9 @@
-"""Stores byte strings so that what they have in common is stored once. It does no I/O.
+"""Deduplicates the serialized values in a graph's checkpoints. This module does no I/O.
 
-A checkpoint has the whole value of each channel that has changed, such as all messages so far. Here a value is a tree
-of *pieces*, whose ids are their hashes. A piece is either some bytes in base64, or the ids of two pieces that follow
-each other. A list is its earlier items followed by its last, so a longer list needs new pieces only for its new items.
+A checkpoint contains the full value of each channel that has changed, such as all messages so far. This
+module stores a value as a tree of *pieces*, whose ids are their hashes. A piece is either some bytes in
+base64, or the ids of two consecutive pieces. A list is stored as its earlier items followed by its last item,
+so a longer list only needs new pieces for its new items.
 """
 
 import base64
@@ -14,34 +15,36 @@ from contextlib import suppress
 import ormsgpack
 
 _LEAF_BYTES_MAX = 2048
-# Smaller items share a piece, since ids would be longer than they are.
+# Smaller items share a piece, because their ids would be longer than the items themselves.
 _ITEM_BYTES_MIN = 128
 _GROUP_BYTES_MAX = 1024
-# By the first byte of a msgpack extension, in which LangGraph wraps the msgpack of an object's fields.
+# The header size of a msgpack extension, by its first byte. LangGraph wraps an object's fields in an
+# extension.
 _EXTENSION_HEADER_BYTES = {0xC7: 3, 0xC8: 4, 0xC9: 6}
 
 
 class Pieces:
     def __init__(self) -> None:
         self._by_id: dict[str, str] = {}
-        # By the hash of some bytes, so that they are split only once.
+        # The piece id for the hash of each byte string, so that the same bytes are split only once.
         self._ids: dict[bytes, str] = {}
         self._added: list[str] = []
         self._taken = 0
 
     def load(self, pieces: Iterable[str]) -> None:
-        """Takes pieces that are stored already."""
+        """Adds pieces that are already stored."""
         self._by_id.update((_id_of(piece), piece) for piece in pieces)
 
     def add(self, data: bytes, is_msgpack: bool) -> str:
-        """Returns the id by which `read` gives the bytes."""
+        """Stores the bytes, and returns the id to pass to `read`."""
         key = hashlib.sha256(data).digest()
         if key not in self._ids:
             self._ids[key] = self._split(data, is_msgpack)
         return self._ids[key]
 
     def read(self, id: str) -> bytes:
-        leaves, pending = [], [id]
+        leaves = []
+        pending = [id]
         while pending:
             piece = self._by_id[pending.pop()]
             if " " in piece:
@@ -51,14 +54,17 @@ class Pieces:
         return b"".join(leaves)
 
     def take_added(self) -> list[str]:
-        """The pieces that are new since the last call."""
+        """Returns the pieces that are new since the last call."""
         added = self._added[self._taken :]
         self._taken += len(added)
         return added
 
     def needed_by(self, ids: Iterable[str]) -> list[str]:
-        """Oldest first, so that a later state repeats this one's bytes."""
-        needed, pending = set(), list(ids)
+        """Returns the pieces that these ids need, oldest first, so that a later state starts with the same
+        bytes.
+        """
+        needed = set()
+        pending = list(ids)
         while pending:
             if (id := pending.pop()) not in needed:
                 needed.add(id)
@@ -71,8 +77,10 @@ class Pieces:
             return self._put(base64.b64encode(data).decode())
         items = _items_of(data) if is_msgpack else []
         if not items or not data.endswith(b"".join(items)):
-            items, is_msgpack = _slices_of(data), False
-        # The header has the length, so it must not come before the items in their chain.
+            items = _slices_of(data)
+            is_msgpack = False
+        # The header contains the length, which changes as a list grows. It is therefore joined last, outside
+        # the chain of items.
         header = data[: len(data) - sum(map(len, items))]
         body = functools.reduce(self._join, (self.add(item, is_msgpack) for item in _grouped(items)))
         return self._join(self.add(header, False), body)
@@ -83,7 +91,7 @@ class Pieces:
     def _put(self, piece: str) -> str:
         id = _id_of(piece)
         if id not in self._by_id:
-            # In this order, since another thread may refer to the piece as soon as it has an id.
+            # The piece is listed first, because another thread may refer to it as soon as it is in `_by_id`.
             self._added.append(piece)
             self._by_id[id] = piece
         return id
@@ -94,9 +102,10 @@ def _id_of(piece: str) -> str:
 
 
 def _items_of(packed: bytes) -> list[bytes]:
-    """What follows the header of a msgpack value, item by item."""
+    """Splits the body of a msgpack value into its items."""
     if header_bytes := _EXTENSION_HEADER_BYTES.get(packed[0]):
         return [packed[header_bytes:]]
+
     pack = functools.partial(ormsgpack.packb, option=ormsgpack.OPT_NON_STR_KEYS)
     with suppress(ormsgpack.MsgpackDecodeError, ormsgpack.MsgpackEncodeError):
         match ormsgpack.unpackb(packed, ext_hook=ormsgpack.Ext, option=ormsgpack.OPT_NON_STR_KEYS):

@@ -1,4 +1,4 @@
-"""Asks the questions of a graph's interrupts, and gives the answers in the form that the graph expects."""
+"""Turns a graph's interrupts into questions, and returns the answers in the format that the graph expects."""
 
 from dataclasses import dataclass, replace
 from typing import Any
@@ -35,8 +35,9 @@ class Questions:
                 return await self.ask_plainly(value, interrupt.id, schema)
 
     async def ask_as_before(self, value: Any) -> Any:
-        """Replays an older library's question. It has no id, so its record's key depends on whom it asked."""
-        return await replace(self, to="client" if formerly_asked_client.get() else self.to).ask_plainly(value)
+        """Replays a question from an older release. It has no id, so its record key depends on who was asked."""
+        respondent: Respondent = "client" if formerly_asked_client.get() else self.to
+        return await replace(self, to=respondent).ask_plainly(value)
 
     async def ask_plainly(self, value: Any, id: str | None = None, schema: Object | None = None) -> Any:
         match value:
@@ -51,12 +52,15 @@ class Questions:
         return self.approvals and all({"approve", "reject"} <= {*it["allowed_decisions"]} for it in reviews)
 
     def _approves_by(self, schema: Object | None) -> bool:
-        """A request for a single call has its decisions only in its schema."""
+        """Like `_can_be_approval`, for a request about a single call, whose allowed decisions are only in its
+        schema.
+        """
         decisions = (schema or {}).get("discriminator", {}).get("mapping", {})
         return self._approves([{"allowed_decisions": decisions}])
 
     async def _decide_each(self, id: str, requests: list[Object]) -> list[Object]:
-        decisions, taken = [], set()
+        decisions = []
+        taken = set()
         for number, request in enumerate(requests, 1):
             calls = self.view.open_calls(request["name"], request["args"])
             call = next((call for call in calls if call not in taken), None)
@@ -65,14 +69,16 @@ class Questions:
         return decisions
 
     async def _decide(self, id: str, request: Object, call: str | None) -> Object:
-        """`call` is None for a call that is not shown, such as that of an agent inside a tool."""
+        """Asks for one approval. `call` is None if the call is not in the stream, as for an agent inside a
+        tool.
+        """
         prompt = request.get("description") or f"Run {request['name']} with {as_text(request['args'])}?"
         is_approved, reason = await ask_approval(self.task._attempt, prompt, id, self.to, call)
         if is_approved:
             return {"type": "approve"}
         if call:
             self.view.denied.add(call)
-            # In a step, since graphs may run in parallel.
+            # The part is written in a step, because graphs may run in parallel.
             await self.task.step(
                 "denial", self.task.part, {"type": "tool_result", "call": call, "denied": True}
             )

@@ -1,4 +1,4 @@
-"""The JSON in which a graph's progress is stored: as the results of steps, and as the state for the next turn."""
+"""The JSON formats in which a graph's progress is stored, as step results and as the state for the next turn."""
 
 from typing import TypedDict
 
@@ -8,8 +8,9 @@ from .._shared.values import Object
 
 
 class Row(TypedDict, total=False):
-    """One change to a `Saver`."""
+    """One change to the checkpointer (`Saver`): either a checkpoint or the writes of one node."""
 
+    # The graph's namespace, and the id of the checkpoint that the change follows.
     ns: str
     at: str | None
     thread: str
@@ -32,20 +33,25 @@ class SavedRows(TypedDict, total=False):
 
 
 class Stop(TypedDict):
+    """Why an invocation of the graph ended. `result` is a reference to the stored value."""
+
     result: str
     interrupts: list[str]
     subgraphs: list[str]
 
 
 class StepResult(SavedRows, total=False):
+    # The first step stores the run's id, and the id of the turn whose saved state the graph started from.
     run: str
     after: str | None
     stop: Stop | None
+    # These three fields store the `keys`, `calls` and `texts` of an `Output`.
     shown: list[str]
     calls: dict[str, str | None]
     texts: dict[str, str]
 
 
 class GraphState(SavedRows, KeptState, total=False):
+    # The ids of the tool calls without a result, and of the turns whose messages a middleware has blocked.
     open: list[str | None]
     blocked: list[str]

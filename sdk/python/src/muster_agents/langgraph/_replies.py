@@ -1,4 +1,7 @@
-"""Checks that a streamed reply is whole. LangChain accepts half a stream, and completes half a tool call's JSON."""
+"""Checks that a streamed model reply is complete.
+
+LangChain accepts a stream that breaks off, and silently completes the JSON of a truncated tool call.
+"""
 
 import json
 from collections import deque
@@ -10,21 +13,22 @@ from langchain_core.messages.tool import invalid_tool_call, tool_call_chunk
 from .._frameworks.provider_errors import NO_FINISH_REASON, causes_of, decide_retry, is_permanent
 from .._shared.errors import Fatal, Retry, make_fatal
 
-# Their APIs end each response with a finish reason. Test models and an application's own classes may have none.
+# These providers end each response with a finish reason. Test models and custom classes may send none.
 _PROVIDERS = frozenset(
     {"anthropic", "bedrock_converse", "deepseek", "fireworks", "google_genai", "google_vertexai"}
     | {"groq", "mistralai", "ollama", "openai", "openrouter", "xai"}
 )
 _REASON_FIELDS = ("normalized_finish_reason", "finish_reason", "stop_reason", "stopReason", "done_reason")
 _EARLY_REASONS = ("length", "content_filter", "refusal")
-# The errors of a structured output that cannot be read. Some of their packages are optional.
+# The errors for structured output that cannot be parsed. They are listed by name, because some of their
+# packages are optional.
 _OUTPUT_ERRORS = (
     "JSONDecodeError",
     "OutputParserException",
     "StructuredOutputValidationError",
     "ValidationError",
 )
-# The error that ends a graph is among the latest ones.
+# Only this many errors are remembered. The error that ends a graph is among the latest.
 _MODEL_ERRORS_MAX = 64
 _CUT_CALL = "the model's response was cut off before the arguments of this tool call were complete"
 # Older versions of LangChain lack this class.
@@ -39,13 +43,14 @@ def finish_reason_of(message: BaseMessage) -> str | None:
 
 
 def is_from_cache(message: BaseMessage) -> bool:
-    """LangChain marks such a reply by setting its cost to zero."""
+    """Returns whether a reply comes from LangChain's cache, which marks it with a cost of zero."""
     return (getattr(message, "usage_metadata", None) or {}).get("total_cost") == 0
 
 
 class ReplyCheck:
     def __init__(self) -> None:
-        self._needs_reason = self._has_reason = False
+        self._needs_reason = False
+        self._has_reason = False
         self._call_chunks: list[AIMessageChunk] = []
 
     def add_chunk(self, chunk: BaseMessage) -> None:
@@ -54,19 +59,22 @@ class ReplyCheck:
         if isinstance(chunk, AIMessageChunk):
             if chunk.tool_call_chunks:
                 self._call_chunks.append(chunk)
-            # LangChain appends this chunk itself. An error now keeps the reply out of the model's cache.
+            # LangChain appends this chunk itself. Raising the error now keeps the reply out of the model's
+            # cache.
             if chunk.chunk_position == "last" and not chunk.response_metadata:
                 self._require_reason()
 
     def finish(self, reply: AIMessage) -> None:
-        """Moves incomplete calls to `invalid_tool_calls`, where a request that is not streamed has them."""
+        """Moves truncated calls to `invalid_tool_calls`, which is where a request without streaming would put
+        them.
+        """
         self._require_reason()
         for cut in self._cut_calls(reply):
             whole = [it for it in reply.tool_calls if (it["id"], it["name"]) != (cut["id"], cut["name"])]
             if len(whole) == len(reply.tool_calls):
                 continue
             if isinstance(reply, AIMessageChunk):
-                # The node has joined the chunks itself, so its copy of the call cannot be corrected.
+                # The node has merged the chunks itself, so its copy of the call cannot be corrected.
                 raise Fatal(f"{cut['name']} was not run, because {_CUT_CALL}")
             reply.tool_calls = whole
             reply.invalid_tool_calls.append(
@@ -82,14 +90,17 @@ class ReplyCheck:
         cut = [call for call in calls if call["args"] and not _is_json(call["args"])]
         if reply.tool_calls and finish_reason_of(reply) in _EARLY_REASONS:
             last = reply.tool_calls[-1]
-            # The cache has the call as LangChain completed it.
+            # The cache stores the call as LangChain completed it, so a cached last call may have been
+            # truncated.
             if not last["args"] or is_from_cache(reply):
                 cut.append(tool_call_chunk(name=last["name"], args="", id=last["id"]))
         return cut
 
 
 class ModelFailures:
-    """Tells whether the error that ends a graph came from a model, and not from a node's own code."""
+    """Tracks model errors, to tell whether the error that ends a graph came from a model or from a node's
+    code.
+    """
 
     def __init__(self) -> None:
         self.errors: deque[Exception] = deque(maxlen=_MODEL_ERRORS_MAX)
@@ -98,9 +109,8 @@ class ModelFailures:
     def decide_retry(self, error: Exception) -> None:
         is_of_output = any(type(cause).__name__ in _OUTPUT_ERRORS for cause in causes_of(error))
         is_refusal = isinstance(error, getattr(exceptions, "ModelRefusalError", ()))
-        if is_refusal or (
-            is_of_output and self.last_reason in _EARLY_REASONS and not isinstance(error, Retry)
-        ):
+        is_truncated_output = is_of_output and self.last_reason in _EARLY_REASONS
+        if is_refusal or (is_truncated_output and not isinstance(error, Retry)):
             make_fatal(error)
         # `with_fallbacks` raises its first model's error, although the last model may only have been busy.
         elif self.errors and (is_permanent(self.errors[-1]) or not is_permanent(error)):

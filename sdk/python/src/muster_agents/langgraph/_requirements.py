@@ -2,7 +2,7 @@
 
 from .._frameworks.requirements import Framework
 
-# Before Python 3.11, LangGraph passes no callbacks to async model calls, so no budget would see them.
+# Before Python 3.11, LangGraph passes no callbacks to async model calls, so their usage could not be counted.
 FRAMEWORK = Framework("langgraph", "langgraph", oldest=(1, 3), oldest_python=(3, 11))
 FRAMEWORK.check(
     {

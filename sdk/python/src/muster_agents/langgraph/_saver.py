@@ -1,7 +1,9 @@
-"""LangGraph's checkpointer for a task. Each change is a *row* of JSON, from which another saver makes the same change.
+"""The LangGraph checkpointer for a task. It describes each change as a JSON *row*, which a replay can apply
+again.
 
-A row has the checkpoint's namespace in `ns`, and either a `checkpoint` or a task's `writes`. In place of a value it
-has a *reference*: the serializer's name for the format, and the id of the value's pieces.
+A row has the checkpoint's namespace in `ns`, and either a `checkpoint` or a node's `writes`. Instead of a
+value, it contains a *reference*: the name of the serialization format, and the id under which _pieces.py
+stores the bytes.
 """
 
 import base64
@@ -30,12 +32,13 @@ from ._records import Row, SavedRows
 Writes = Sequence[tuple[str, Any]]
 
 _BY_REFERENCE = "muster"
-# Of the values from which a kept delta channel is rebuilt. No channel has this version otherwise.
+# The version of the initial values from which a saved delta channel is rebuilt. No real channel has this
+# version.
 _SEED_VERSION = "0"
 
 
 class Listener(Protocol):
-    """Its methods are called in any thread."""
+    """Is notified of the checkpointer's activity. Its methods can be called in any thread."""
 
     def on_load(self, config: RunnableConfig, saved: CheckpointTuple) -> CheckpointTuple: ...
 
@@ -46,14 +49,14 @@ class Listener(Protocol):
 
 @dataclass(frozen=True)
 class _Stored:
-    """Stands for a value that need not be read."""
+    """A reference to a stored value that does not have to be deserialized yet."""
 
     reference: str
 
 
 @dataclass
 class _Serializer:
-    """Lets `InMemorySaver` hold references in place of bytes."""
+    """Lets `InMemorySaver` store references instead of bytes."""
 
     inner: SerializerProtocol
     pieces: Pieces
@@ -83,7 +86,7 @@ class _Serializer:
 
 
 class Saver(InMemorySaver):
-    """The rows of `thread` do not name it, so that a retry or a later turn may call it otherwise."""
+    """The rows of the main `thread` omit its id, so that a retry or a later turn can use a different one."""
 
     def __init__(self, thread: str, serde: SerializerProtocol | None = None) -> None:
         self.pieces = Pieces()
@@ -91,7 +94,8 @@ class Saver(InMemorySaver):
         super().__init__(serde=self.values)
         self.thread = thread
         self.listener: Listener | None = None
-        # By thread and namespace. Ids do not tell which is the latest, since they come from several workers' clocks.
+        # The latest checkpoint id by thread and namespace. Ids cannot be compared, because they come from the
+        # clocks of several workers.
         self._latest_ids: dict[tuple[str, str], str] = {}
 
     def with_allowlist(self, extra_allowlist: Collection[tuple[str, ...]]) -> "Saver":
@@ -100,7 +104,8 @@ class Saver(InMemorySaver):
 
     def get_tuple(self, config: RunnableConfig) -> CheckpointTuple | None:
         given = config["configurable"]
-        thread, ns = given["thread_id"], given.get("checkpoint_ns", "")
+        thread = given["thread_id"]
+        ns = given.get("checkpoint_ns", "")
         id = given.get("checkpoint_id") or self._latest_ids.get((thread, ns))
         saved = super().get_tuple(_address(thread, ns, id))
         return self.listener.on_load(config, saved) if saved and self.listener else saved
@@ -131,7 +136,7 @@ class Saver(InMemorySaver):
         self._latest_ids = {key: id for key, id in self._latest_ids.items() if key[0] != thread_id}
 
     def load(self, stored: SavedRows) -> None:
-        """Takes the `rows` and `pieces` of a step or of an earlier turn."""
+        """Applies the `rows` and `pieces` of a step result or of an earlier turn's state."""
         self.pieces.load(stored.get("pieces", ()))
         for row in stored.get("rows", ()):
             if "checkpoint" in row:
@@ -140,11 +145,11 @@ class Saver(InMemorySaver):
                 self._put_writes(row)
 
     def load_tables(self, cells: list[Any]) -> None:
-        """Takes a step of an older library, which has recorded the paths and values in `InMemorySaver`'s tables."""
+        """Applies a step from an older release, which recorded paths and values in `InMemorySaver`'s tables."""
         for cell in cells:
             place, value = _from_older_json(cell)
             name, first = place[:2]
-            # A table's key is the thread, or begins with it.
+            # A table's first key is either the thread id, or a tuple that begins with it.
             path = [self.thread if isinstance(first, str) else (self.thread, *first[1:]), *place[2:]]
             table = getattr(self, name)
             for key in path[:-1]:
@@ -152,10 +157,13 @@ class Saver(InMemorySaver):
             table[path[-1]] = value
 
     def compact(self) -> SavedRows:
-        """What a later turn needs: the latest checkpoint of the graph, and of each subgraph that has its own memory."""
+        """Returns what a later turn needs: the latest checkpoints of the graph and of subgraphs with their
+        own memory.
+        """
         reader = copy.copy(self)
-        reader.serde, reader.listener = replace(self.values, is_lazy=True), None
-        # The namespace of any other subgraph has a task's id, after a colon.
+        reader.serde = replace(self.values, is_lazy=True)
+        reader.listener = None
+        # The namespace of any other subgraph contains a colon, followed by a node's id.
         lasting = [ns for ns in self.storage[self.thread] if ":" not in ns]
         rows = [row for ns in lasting for row in reader._latest_rows(ns)]
         ids = (reference.rpartition(" ")[2] for row in rows for reference in _references_in(row))
@@ -164,10 +172,13 @@ class Saver(InMemorySaver):
     def _latest_rows(self, ns: str) -> Iterator[Row]:
         if not (saved := self.get_tuple(_address(self.thread, ns))):
             return
-        checkpoint, parent = saved.checkpoint, _address(self.thread, ns)
+
+        checkpoint = saved.checkpoint
+        parent = _address(self.thread, ns)
         counted = saved.metadata.get("counters_since_delta_snapshot", {})
         if saved.parent_config and (deltas := sorted(counted.keys() - checkpoint["channel_values"].keys())):
-            # A delta channel is an earlier value and the writes since, which all go into one parent.
+            # A delta channel consists of an earlier value and the writes since then. All of them go into one
+            # synthetic parent checkpoint.
             histories = self.get_delta_channel_history(config=saved.config, channels=deltas)
             seeds = {name: history["seed"] for name, history in histories.items() if "seed" in history}
             ancestor = checkpoint.copy()
@@ -241,7 +252,9 @@ def _address(thread: str, ns: str, checkpoint_id: str | None = None) -> Runnable
 
 
 def _is_transcript(value: Any) -> bool:
-    """What a `TranscriptChannel` puts into a checkpoint. Its classes are private, and not in every version."""
+    """Returns whether a value comes from a `TranscriptChannel`, whose classes are private and not in every
+    version.
+    """
     return isinstance(value, tuple) and hasattr(value, "transcript_id")
 
 

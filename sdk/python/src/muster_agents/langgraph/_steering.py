@@ -1,7 +1,7 @@
-"""Passes a task's steering messages to a graph, as the writes of a node.
+"""Passes steering messages, which users send while a task is running, to a graph as the writes of a node.
 
-A message counts as read only in the step that records those writes. If the node fails or its worker is lost, the
-message is still unread.
+A message counts as read only in the step that records those writes. If the node fails or its worker is lost,
+the message is still unread.
 """
 
 from collections.abc import Awaitable, Callable
@@ -16,7 +16,7 @@ from .._shared.parts import MessagePart
 from ._messages import id_of, items_in
 from ._saver import Writes
 
-# Takes the new messages for the node that calls it.
+# Returns the new messages for the node that calls it.
 node_steering: ContextVar[Callable[[], Awaitable[HumanMessage | None]] | None] = ContextVar(
     "muster_node_steering", default=None
 )
@@ -37,7 +37,7 @@ async def steering(state: Any, runtime: Any = None) -> dict[str, Any]:
 
 
 class Inbox:
-    """Holds the messages that nodes have taken, until their writes are recorded."""
+    """Stores the messages that nodes have consumed, until the nodes' writes are recorded."""
 
     def __init__(self, attempt: Attempt) -> None:
         self._attempt = attempt

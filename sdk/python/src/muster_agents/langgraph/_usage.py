@@ -1,7 +1,7 @@
-"""Counts the model calls of a graph, and holds its nodes while a budget is spent or the worker is draining.
+"""Counts a graph's model calls, and blocks its nodes while a budget is spent or the worker is shutting down.
 
-A held node has not begun. Once the graph has nothing else under way and all is recorded, its step parks the task, and
-the replay begins with that node.
+A blocked node has not begun. Once nothing else is running and everything is recorded, the graph's step parks
+the task, and the replay begins with that node.
 """
 
 import asyncio
@@ -27,18 +27,18 @@ from .._shared.notifier import Notifier
 from ._journal import Journal, Node
 from ._replies import ReplyCheck, is_from_cache
 
-# How often a graph that cannot be parked yet asks whether its held nodes may begin.
+# How often a graph that cannot be parked yet checks whether its blocked nodes may begin.
 _ASK_SECONDS = 1
 
 
 @dataclass
 class Request:
-    """A model call that is under way."""
+    """A model call that is in progress."""
 
     meter: ModelMeter
     model: str | None
     is_acquired: bool = False
-    # From its chunks, since LangChain gives none for a stream that breaks off.
+    # The usage from the streamed chunks, because LangChain reports none for a stream that breaks off.
     streamed: UsageMetadata | None = None
     check: ReplyCheck = field(default_factory=ReplyCheck)
 
@@ -53,7 +53,7 @@ class Request:
             self.streamed = stated if is_total else add_usage(self.streamed, stated)
 
     async def report(self, result: LLMResult | None) -> None:
-        """Without a result, the call has failed."""
+        """Reports the call's usage. `result` is None if the call failed."""
         usage = self._usage_in(result) if result else _usage_of(self.streamed)
         await self.meter.report(self.model, usage, requests=int(not self.is_acquired))
 
@@ -71,7 +71,7 @@ class Request:
 
 def _usage_of(stated: Any) -> ModelUsage | None:
     def detail(side: str, *suffixes: str) -> int:
-        # With OpenAI's service tiers the names have a prefix, as in `priority_cache_read`.
+        # With OpenAI's service tiers, the names have a prefix, as in `priority_cache_read`.
         details = stated.get(f"{side}_token_details") or {}
         return sum(count or 0 for name, count in details.items() if name.endswith(suffixes))
 
@@ -89,7 +89,9 @@ def _usage_of(stated: Any) -> ModelUsage | None:
 
 
 class Usage:
-    """`changed` is notified of each change in the graph's journal."""
+    """Reports usage and decides when nodes may begin. `changed` is notified of each change in the graph's
+    journal.
+    """
 
     def __init__(self, attempt: Attempt, changed: Notifier) -> None:
         self._attempt = attempt
@@ -99,17 +101,17 @@ class Usage:
         self._held: set[str] = set()
         self._released = Notifier()
         self._next_ask = 0.0
-        # Whether only held nodes were running at the last ask.
+        # Whether only blocked nodes were running at the last check.
         self._was_idle = False
 
     def report(self, request: Request, result: LLMResult | None) -> None:
-        """In any thread. It does not wait."""
+        """Starts to report a call's usage without waiting. Any thread may call this."""
         reporting = asyncio.run_coroutine_threadsafe(self._report(request, result), self._attempt.loop)
         self._reports.add(reporting)
         reporting.add_done_callback(self._reports.discard)
 
     async def await_reports(self) -> None:
-        """Waits for those that have begun."""
+        """Waits for the reports that have been started."""
         if reports := list(self._reports):
             await asyncio.wait([asyncio.wrap_future(it) for it in reports])
 
@@ -118,12 +120,13 @@ class Usage:
             raise self._refusal
 
     async def admit(self, node: Node) -> None:
-        """Returns when the node may begin."""
+        """Waits until the node may begin."""
         await self.await_reports()
         attempt = self._attempt
         has_budget = not attempt.is_spent and (not attempt.checks_budget or await has_room(attempt))
         if has_budget and not attempt.stop.is_draining:
             return
+
         self._held.add(node.id)
         self._changed.notify()
         try:
@@ -133,7 +136,9 @@ class Usage:
             raise
 
     async def until_ready(self, journal: Journal) -> None:
-        """Within a step: waits for the journal's next entry, and meanwhile for the budget."""
+        """Waits inside a step for the journal's next entry, and releases blocked nodes when the budget
+        allows.
+        """
         attempt = self._attempt
         while not journal.is_ready():
             if not self._held:
@@ -154,15 +159,21 @@ class Usage:
             self._refusal = error
 
     async def _ask(self, journal: Journal) -> None:
-        """A graph that stays idle, but would lose work by parking, goes on until it would not."""
+        """Releases the blocked nodes if the budget allows.
+
+        They are also released if the graph stays idle but would lose work by parking. It then runs until it
+        can park safely.
+        """
         is_free = not self._attempt.stop.is_draining and await has_room(self._attempt)
         is_idle = journal.is_idle_but_for(self._held) and not journal.can_resume_at(self._held)
         if is_free or (is_idle and self._was_idle):
             self._release()
         else:
-            self._next_ask, self._was_idle = time.monotonic() + _ASK_SECONDS, is_idle
+            self._next_ask = time.monotonic() + _ASK_SECONDS
+            self._was_idle = is_idle
 
     def _release(self) -> None:
         self._held.clear()
-        self._next_ask, self._was_idle = 0, False
+        self._next_ask = 0
+        self._was_idle = False
         self._released.notify()

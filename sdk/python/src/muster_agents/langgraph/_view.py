@@ -1,4 +1,8 @@
-"""Turns LangChain's messages into parts, and remembers which of them the task's readers have got. It does no I/O."""
+"""Converts LangChain's messages into stream parts, and tracks which messages the task's readers have
+received.
+
+A message is *shown* once it has been written to the task's stream. This module does no I/O.
+"""
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
@@ -32,14 +36,14 @@ _PREVIOUS = "__previous__"
 
 @dataclass
 class Output:
-    """Parts, with what a later attempt has to know about them."""
+    """Stream parts, together with what a later attempt needs to know about them."""
 
     parts: list[WorkerPart] = field(default_factory=list)
-    # The keys of the messages and texts that are shown.
+    # The keys that identify the shown messages and texts.
     keys: list[str] = field(default_factory=list)
-    # By a tool call's id, the hash of its name and arguments; None once it has a result.
+    # For each tool call id, the hash of the call's name and arguments, or None once the call has a result.
     calls: dict[str, str | None] = field(default_factory=dict)
-    # By a node's id, the text that it has written; None once it has finished.
+    # For each node id, the text that the node has written, or None once the node has finished.
     texts: dict[str, str | None] = field(default_factory=dict)
 
     def extend(self, later: "Output") -> None:
@@ -50,8 +54,9 @@ class Output:
             self.texts[node] = None if text is None else (self.texts.get(node) or "") + text
 
     def remove(self, withdrawn: "Output") -> bool:
-        """Returns whether this output had any of those very parts."""
-        ids, count = set(map(id, withdrawn.parts)), len(self.parts)
+        """Removes the withdrawn parts, compared by identity. Returns whether this output had any of them."""
+        ids = set(map(id, withdrawn.parts))
+        count = len(self.parts)
         self.parts = [part for part in self.parts if id(part) not in ids]
         if len(self.parts) == count:
             return False
@@ -68,19 +73,20 @@ class Output:
 class View:
     def __init__(self, streams: bool) -> None:
         self.streams = streams
-        # What nodes have written that will run again, by their ids.
+        # The text already written by nodes that will run again, by node id.
         self.unfinished_texts: dict[str, str] = {}
-        # The calls whose denial is shown in place of their result.
+        # The ids of the tool calls whose denial was shown instead of a result.
         self.denied: set[str] = set()
         self._open_calls: dict[str, str] = {}
         self._keys: set[str] = set()
         # The ids of the messages that the graph was given.
         self._known: set[str] = set()
-        # The given or shown messages that have no id, by their address. Holding them keeps that from being used again.
+        # The input messages and shown messages that have no id, by `id()`. The reference keeps that address
+        # from being reused.
         self._known_objects: dict[int, Any] = {}
 
     def load(self, record: StepResult) -> None:
-        """Takes a step's result."""
+        """Applies the result of a recorded step."""
         self._keys.update(record.get("shown", ()))
         for id, hash in record.get("calls", {}).items():
             if hash:
@@ -92,7 +98,9 @@ class View:
             self.unfinished_texts[node] = self.unfinished_texts.get(node, "") + text
 
     def note_state(self, state: Any) -> None:
-        """A subgraph returns the messages that it was given, too."""
+        """Marks the messages in a state as known, because a subgraph also returns the messages that it was
+        given.
+        """
         if isinstance(state, Mapping):
             state = [state.get(channel) for channel in (*_SHOWN_CHANNELS, _PREVIOUS)]
         for item in items_in(state):
@@ -102,18 +110,24 @@ class View:
                 self._known_objects[id(item)] = item
 
     def of_reply(self, message: BaseMessage, was_streamed: bool) -> Output:
-        """For the end of a model call that is not private."""
-        parts = [] if was_streamed or not self.streams else content_parts(message, Phases())
-        parts += _parts_after_text(message) if self.streams else []
+        """Returns the remaining output of a model call that has ended and is not private."""
+        parts: list[WorkerPart] = []
+        if self.streams:
+            if not was_streamed:
+                parts += content_parts(message, Phases())
+            parts += _parts_after_text(message)
         return Output(parts, self._note(f"reply {message.id}", f"text {digest(str(message.text))}"))
 
     def of_writes(self, writes: Writes) -> Output:
-        """For the new messages of a node that has finished."""
+        """Returns the output for the new messages of a node that has finished."""
         output = Output()
-        # These calls were never shown. LangChain adds a result for each before the next request.
+        # Invalid calls were never shown, so the results that LangChain adds for them are not shown either.
         invalid: set[str | None] = set()
+
         for channel, value in writes:
-            for item, message in messages_in(value) if channel in (*_SHOWN_CHANNELS, _RETURN) else ():
+            if channel not in (*_SHOWN_CHANNELS, _RETURN):
+                continue
+            for item, message in messages_in(value):
                 if message.id:
                     is_new = message.id not in self._known and _key_of(message) not in self._keys
                 else:
@@ -130,20 +144,24 @@ class View:
         return output
 
     def withheld(self, result: Any) -> tuple[str, list[WorkerPart]]:
-        """The text and other parts of the run's own messages as they are in its result, unless they were streamed."""
-        answers = [it for _, it in messages_in(result) if isinstance(it, AIMessage) and not self.streams]
-        own = [it for it in answers if _key_of(it) in self._keys]
-        return "".join(it.text for it in own), [part for it in own for part in _parts_after_text(it)]
+        """Returns the text and other parts of the new messages in the graph's result, unless they were streamed."""
+        answers = [
+            message
+            for _, message in messages_in(result)
+            if isinstance(message, AIMessage) and not self.streams and _key_of(message) in self._keys
+        ]
+        text = "".join(answer.text for answer in answers)
+        return text, [part for answer in answers for part in _parts_after_text(answer)]
 
     def forget(self, keys: set[str]) -> None:
-        """For a reply that was taken back."""
+        """Forgets the keys of a reply that was withdrawn."""
         self._keys -= keys
 
     def is_open(self, call: str) -> bool:
         return call in self._open_calls
 
     def open_calls(self, name: str, arguments: Any) -> list[str]:
-        """The ids of such calls that are shown and have no result."""
+        """Returns the ids of the shown calls that have this name and these arguments, and no result yet."""
         wanted = digest([name, displayable(arguments)])
         return [id for id, hash in self._open_calls.items() if hash == wanted]
 
@@ -153,13 +171,16 @@ class View:
         if self.streams and not is_reply and f"text {digest(str(message.text))}" not in self._keys:
             output.parts += content_parts(message, Phases()) + _parts_after_text(message)
         for call in message.tool_calls:
-            id, name, arguments = call["id"] or "", call["name"], displayable(call["args"])
+            id = call["id"] or ""
+            name = call["name"]
+            arguments = displayable(call["args"])
             output.parts.append(call_part(id, name, as_text(arguments)))
             output.calls[id] = digest([name, arguments])
         return output
 
     def _of_result(self, message: ToolMessage) -> Output:
-        call, content = message.tool_call_id, without_files(displayable(message.content))
+        call = message.tool_call_id
+        content = without_files(displayable(message.content))
         part: ToolResultPart = {"type": "tool_result", "call": call}
         part["error" if message.status == "error" else "output"] = content
         return Output([] if call in self.denied else [part], self._note(_key_of(message)), {call: None})
@@ -174,11 +195,12 @@ def _key_of(message: BaseMessage) -> str:
 
 
 def content_parts(message: BaseMessage, phases: Phases) -> list[WorkerPart]:
-    """The text and reasoning of a message, or of a chunk of one."""
+    """Returns the text and reasoning of a message or of a message chunk."""
     blocks: list[Any] = message.content_blocks
     parts: list[WorkerPart] = []
     for place, block in enumerate(blocks):
-        kind, index = block["type"], block.get("index", place)
+        kind = block["type"]
+        index = block.get("index", place)
         if kind in ("text", "refusal"):
             phases.begin(index, block.get("phase"))
             parts += phases.text(index, block.get(kind))
@@ -188,20 +210,21 @@ def content_parts(message: BaseMessage, phases: Phases) -> list[WorkerPart]:
 
 
 def _parts_after_text(message: BaseMessage) -> list[WorkerPart]:
-    """The citations, the generated files, and why an answer ended early."""
+    """Returns the parts for citations, generated files, and the reason why an answer was truncated."""
     blocks: list[Any] = message.content_blocks
     parts = []
-    for note in (
-        it for block in blocks for it in block.get("annotations") or () if it.get("type") == "citation"
-    ):
-        span = note.get("start_index"), note.get("end_index")
-        parts.append(
-            citation_part(note.get("url"), note.get("title"), note.get("extras", {}).get("file_id"), span)
-        )
-    for block in (it for it in blocks if it["type"] in ("image", "audio", "video", "file")):
-        media_type = block.get("mime_type") or (
-            "image/png" if block["type"] == "image" else "application/octet-stream"
-        )
+    for block in blocks:
+        for annotation in block.get("annotations") or ():
+            if annotation.get("type") == "citation":
+                span = (annotation.get("start_index"), annotation.get("end_index"))
+                file_id = annotation.get("extras", {}).get("file_id")
+                parts.append(citation_part(annotation.get("url"), annotation.get("title"), file_id, span))
+
+    for block in blocks:
+        if block["type"] not in ("image", "audio", "video", "file"):
+            continue
+        default_type = "image/png" if block["type"] == "image" else "application/octet-stream"
+        media_type = block.get("mime_type") or default_type
         if block.get("base64"):
             parts.append(file_part(media_type, block["base64"]))
         elif block.get("url"):

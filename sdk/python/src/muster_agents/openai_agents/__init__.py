@@ -1,6 +1,6 @@
 """Runs an OpenAI Agents SDK agent in a task. Each model request and each tool call is recorded as a step."""
 
-# First, so that an unsupported version fails with a clear error.
+# This import comes first, so that an unsupported version fails with a clear error.
 from ._requirements import FRAMEWORK as _FRAMEWORK  # noqa: F401
 
 # isort: split
@@ -35,7 +35,7 @@ from ._steps import Steps
 
 __all__ = ["ModelUsage", "run"]
 
-# Another try would replay the same verdict of a guardrail, or the same turns.
+# Another try would replay the same guardrail verdict or the same turns, so these errors are fatal.
 _FINAL_ERRORS = (
     InputGuardrailTripwireTriggered,
     MaxTurnsExceeded,
@@ -43,7 +43,8 @@ _FINAL_ERRORS = (
     ToolInputGuardrailTripwireTriggered,
     ToolOutputGuardrailTripwireTriggered,
 )
-# The SDK has only its error's message to say that a response reached the token limit, or that the provider rejected it.
+# Only the SDK's error message shows that a response reached the token limit, or that the provider rejected
+# it.
 _FINAL_MESSAGES = ("`response.incomplete`", "finish_reason='length'", *PERMANENT_CODES)
 
 
@@ -84,10 +85,12 @@ async def run(
     if not steps.began_in_checkpoint:
         refuse_options(options, config, has_input=input is not None)
         refuse_agents(agent)
+
     if memory is ...:
         memory = f"openai_agents:{agent.name}" if input is None else None
     if steps.began_in_checkpoint or steps.is_inside_step:
         memory = None
+
     asked = approver or current_approver.get()
     recorder = Recorder(steps, asked, config, steering=steering)
     try:
@@ -116,10 +119,12 @@ async def _answer(
     await memory.read()
     first = memory.last_agent() if use_last_agent else agent
     if first is not agent:
-        # A handoff in an earlier turn must not open a way around these.
+        # A handoff in an earlier turn must not bypass the input guardrails of the agent that the caller
+        # passed.
         recorder.add_input_guardrails(
             [it for it in agent.input_guardrails if it not in first.input_guardrails]
         )
+
     if options.get("auto_previous_response_id"):
         options["previous_response_id"] = options.get("previous_response_id") or memory.continue_response()
     if input is None:
@@ -128,6 +133,7 @@ async def _answer(
         )
     else:
         input = await memory.with_input(input)
+
     try:
         result = await recorder.run(Runner.run, first, input, options)
     except _FINAL_ERRORS as error:
@@ -136,10 +142,11 @@ async def _answer(
         make_fatal(error)
         raise
     except (ModelBehaviorError, ModelRefusalError) as error:
-        # Unless a step has failed, another try would replay the answer that the SDK has objected to.
+        # Unless a step has failed, another try would replay the same answer that the SDK has just rejected.
         if error is not recorder.steps.last_error:
             make_fatal(error)
         raise
+
     await recorder.view.show_end(result)
     memory.keep(
         result,

@@ -1,4 +1,4 @@
-"""Guardrails and hooks of the OpenAI Agents SDK whose calls are steps."""
+"""Wraps the guardrails and hooks of the OpenAI Agents SDK, so that each call is recorded as a step."""
 
 import copy
 import functools
@@ -16,7 +16,9 @@ Guardrail = TypeVar("Guardrail")
 
 
 def recorded_guardrails(steps: Steps, guardrails: list[Guardrail] | None) -> list[Guardrail]:
-    """A guardrail often asks a model, which might judge otherwise in a replay."""
+    """Makes each guardrail a step, because a guardrail often asks a model, which might decide otherwise in a
+    replay.
+    """
     return [_recorded_guardrail(steps, guardrail, place) for place, guardrail in enumerate(guardrails or [])]
 
 
@@ -34,23 +36,24 @@ def _recorded_guardrail(steps: Steps, original: Any, place: int) -> Any:
     guardrail.name = original.get_name()
     guardrail.guardrail_function = steps.callback(f"guardrail {guardrail.name}", check, id_of)
     if hasattr(guardrail, "run_in_parallel"):
-        # Beside an input guardrail that trips, the model would have streamed its answer already.
+        # If an input guardrail ran in parallel, the model could stream its answer before the guardrail trips.
         guardrail.run_in_parallel = False
     return guardrail
 
 
 def recorded_hooks(steps: Steps, original: Any) -> Any:
-    """Only the methods that the application has overridden become steps."""
+    """Returns a copy of the hooks in which the methods that the application has overridden run as steps."""
     if not isinstance(original, RunHooksBase | AgentHooksBase) or steps.began_in_checkpoint:
         return original
+
     is_of_run = isinstance(original, RunHooksBase)
     base: type = RunHooksBase if is_of_run else AgentHooksBase
     hooks = copy.copy(original)
     for name, default in vars(base).items():
-        if (
-            name.startswith("on_")
-            and getattr(method := getattr(original, name), "__func__", None) is not default
-        ):
+        if not name.startswith("on_"):
+            continue
+        method = getattr(original, name)
+        if getattr(method, "__func__", None) is not default:
             label = f"{'run' if is_of_run else 'agent'} hook {name}"
             vars(hooks)[name] = steps.callback(label, functools.partial(_call_hook, label, method), _call_id)
     return hooks
@@ -59,7 +62,8 @@ def recorded_hooks(steps: Steps, original: Any) -> Any:
 async def _call_hook(label: str, hook: Callable[..., Any], /, *args: Any, **kwargs: Any) -> None:
     before = Snapshot([given for given in (*args, *kwargs.values()) if isinstance(given, Agent | list)])
     await call(hook, *args, **kwargs)
-    # Hooks that are a dataclass are reached through their agent, and may change their own fields.
+    # If the hooks are a dataclass, the snapshot reaches them through their agent. They may change their own
+    # fields.
     if any("hooks" not in path[:-1] for _, path, _ in before.changes()):
         raise Fatal(
             f"the {label} changed one of its arguments (an agent or a list). A replay skips hooks, so "

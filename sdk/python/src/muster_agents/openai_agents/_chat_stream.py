@@ -1,7 +1,9 @@
-"""Follows the chunks of a chat completion, whose finish reason and early usage the SDK does not pass on.
+"""Observes the chunks of a chat completion, because the SDK does not pass on their finish reason and early
+usage.
 
-All chat models hand their chunks to one function of the SDK, also LiteLLM's and those inside an application's own
-model class. So that function is wrapped. Outside a recorded request it is unchanged.
+All chat models pass their chunks to one function of the SDK, including LiteLLM's models and those inside an
+application's own model class. This module wraps that function. Outside a recorded request, it behaves as
+before.
 """
 
 from collections.abc import AsyncIterator, Iterator
@@ -15,9 +17,9 @@ from .._frameworks.model_usage import ModelUsage, openai_usage
 
 
 class Observed:
-    """What a model has stated about a request so far."""
+    """The usage and finish reason that a model has sent for a request so far."""
 
-    # None once it is reported.
+    # This is reset to None once the usage has been reported.
     usage: ModelUsage | None = None
     finish_reason: str | None = None
 
@@ -31,7 +33,8 @@ _handle_stream = vars(ChatCmplStreamHandler)["handle_stream"].__func__
 
 @contextmanager
 def observing() -> Iterator[Observed]:
-    token = _current.set(observed := Observed())
+    observed = Observed()
+    token = _current.set(observed)
     try:
         yield observed
     finally:
@@ -50,8 +53,9 @@ async def _chunks(stream: AsyncIterator[Any], observed: Observed) -> AsyncIterat
 
 def _handle_observed_stream(cls: Any, response: Any, stream: Any, *args: Any, **options: Any) -> Any:
     if observed := _current.get():
-        # The SDK itself demands a finish reason only of OpenAI's own servers.
-        stream, options = _chunks(stream, observed), {**options, "require_finish_reason": True}
+        # The SDK itself only requires a finish reason from OpenAI's own servers.
+        stream = _chunks(stream, observed)
+        options = {**options, "require_finish_reason": True}
     return _handle_stream(cls, response, stream, *args, **options)
 
 

@@ -1,4 +1,4 @@
-"""Finds what a step has changed in a run's context, and makes those changes in a replay. It does no I/O.
+"""Detects what a step has changed in a run's context object, and repeats those changes in a replay.
 
 A change is `[action, path, value]`. The path leads through attributes, keys and indexes. The actions are:
 
@@ -17,19 +17,22 @@ from .._shared.encoding import is_model
 
 Change = list[Any]
 
-# Where the first run has one object in several places, a replay may have copies. So a change is recorded for each
-# path, up to a number that ends cycles.
+# Where the first run has one object at several paths, a replay may have separate copies. A change is
+# therefore recorded for each path. This limit ends cycles.
 _PATHS_MAX = 8
 
 
 def _members(value: Any, is_root: bool) -> dict[Any, Any] | None:
-    """None for what is not looked into. An object of a plain class may be a client that all tasks share."""
+    """Returns a value's members, or None if it is not inspected. A plain object may be a client that tasks
+    share.
+    """
     if isinstance(value, dict):
         return dict(value)
     if isinstance(value, list):
         return dict(enumerate(value))
     if isinstance(value, type):
         return None
+
     if dataclasses.is_dataclass(value):
         fields = {field.name: getattr(value, field.name, None) for field in dataclasses.fields(value)}
     elif is_root or is_model(type(value)):
@@ -40,11 +43,11 @@ def _members(value: Any, is_root: bool) -> dict[Any, Any] | None:
 
 
 class Snapshot:
-    """A value with the members that it has now."""
+    """Remembers the current members of a value, recursively, so that `changes` can compare them later."""
 
     def __init__(self, root: Any) -> None:
         self._root = root
-        # By an object's id. The members keep the objects alive, and so their ids unique.
+        # The members of each object, by its `id()`. They keep the objects alive, so the ids stay unique.
         self._members: dict[int, dict[Any, Any]] = {}
         self._sets: dict[int, set[Any]] = {}
         pending = [root]
@@ -62,7 +65,8 @@ class Snapshot:
             if id(value) not in self._members or visits[id(value)] >= _PATHS_MAX:
                 continue
             visits[id(value)] += 1
-            before, now = self._members[id(value)], _members(value, value is self._root) or {}
+            before = self._members[id(value)]
+            now = _members(value, value is self._root) or {}
             same = {key: item for key, item in now.items() if key in before and self._is(before[key], item)}
             if isinstance(value, list):
                 end = next(place for place in itertools.count() if place not in same)
@@ -79,11 +83,14 @@ class Snapshot:
 
 
 def apply(context: Any, change: Change) -> None:
-    """Parallel steps may have recorded the same change, so making it twice does no harm."""
+    """Applies one change. Applying it twice is harmless, because parallel steps may have recorded the same
+    change.
+    """
     action, (*path, key), value = change
     owner = context
     for name in path:
         owner = owner[name] if isinstance(owner, dict | list) else getattr(owner, name)
+
     if action == "tail":
         owner[key:] = value
     elif isinstance(owner, dict):
@@ -94,7 +101,7 @@ def apply(context: Any, change: Change) -> None:
     elif action == "delete":
         vars(owner).pop(key, None)
     elif isinstance(present := getattr(owner, key, None), set) and isinstance(value, set):
-        # The step may have changed the set in place, as it has to in a frozen dataclass.
+        # The step may have changed the set in place, which is the only way in a frozen dataclass.
         present.intersection_update(value)
         present.update(value)
     else:

@@ -1,4 +1,4 @@
-"""What an agent of the OpenAI Agents SDK keeps for the next turn, and the input that it gets from that."""
+"""Saves the messages of an OpenAI Agents SDK agent for the next turn, and builds the agent's input from them."""
 
 import functools
 import itertools
@@ -23,13 +23,15 @@ from ._refusals import reachable
 class _State(KeptState, total=False):
     items: list[Any]  # The conversation, from `to_input_list()`.
     agent: str  # The name of the agent that answered.
-    namesake: int | None  # Its position among the agents of that name.
+    namesake: int | None  # That agent's index among the agents of that name.
     response_id: str  # The last response, with `auto_previous_response_id`.
-    sent: int  # How many of the items OpenAI has.
+    sent: int  # How many of the items OpenAI's servers already have.
 
 
 class Memory:
-    """Without a name it keeps nothing, and the agent reads the conversation as it was shown."""
+    """If `name` is None, nothing is saved, and the agent receives the conversation as the task streams have
+    it.
+    """
 
     def __init__(self, task: Task, name: str | None, agent: Agent[Any]) -> None:
         self._task = task
@@ -37,10 +39,11 @@ class Memory:
         self._agent = agent
         self._state: _State = {}
         self._items: list[Any] = []
-        # How many of the items this run need not send.
+        # How many of the items this run does not have to send, because OpenAI already has them.
         self._sent = 0
-        # The turns since the kept items, with this one, and which of their files the model takes.
+        # The turns since the saved items, including this turn.
         self._turns: list[Turn] = []
+        # Decides which files the model accepts.
         self._suits: Callable[[File], bool] = File.suits_openai
 
     @functools.cached_property
@@ -55,10 +58,13 @@ class Memory:
     def last_agent(self) -> Agent[Any]:
         if "agent" not in self._state:
             return self._agent
-        name, place = self._state["agent"], self._state["namesake"]
+
+        name = self._state["agent"]
+        place = self._state["namesake"]
         namesakes = self._named(name)
         if place is not None and place < len(namesakes):
             return namesakes[place]
+
         log.warning(
             "task %s: the OpenAI agent %r was active at the end of the previous turn, but is no longer "
             "in any `handoffs` list. This turn starts with the agent %r instead",
@@ -69,7 +75,9 @@ class Memory:
         return self._agent
 
     def continue_response(self) -> str | None:
-        """The response that OpenAI continues. The input then lacks the items up to it."""
+        """Returns the id of the response for OpenAI to continue. The input then omits the items up to that
+        response.
+        """
         self._sent = self._state.get("sent", 0)
         return self._state.get("response_id")
 
@@ -78,7 +86,7 @@ class Memory:
         return [*unsent, *ItemHelpers.input_to_new_input_list(input)] if unsent else input
 
     async def with_history(self, suits: Callable[[File], bool]) -> list[Any]:
-        # `task.history()` does not tell why a turn has failed.
+        # `task.history()` is not used, because it does not say why a turn has failed.
         self._turns = await read_turns(
             self._task._attempt, self._files.attachments, after=self._state.get("upto")
         )
@@ -105,7 +113,7 @@ class Memory:
         self._keep(state, items, self._name)
 
     def keep_without_message(self) -> None:
-        """For a handler that catches an input guardrail's error, and completes the turn."""
+        """Saves the memory without a rejected message, in case the handler catches the guardrail's error."""
         if self._name is not None:
             added = self._items_of(_without_rejected(self._turns, is_last_rejected=True))
             if added[-1:] == [{"role": "user", "content": NO_MESSAGE}]:
@@ -119,7 +127,7 @@ class Memory:
         history = History.of(turns, bool(self._task._attempt.replay.records.older_keys))
         exchanges = history.exchanges(self._suits)
         calls = [call for exchange in exchanges for call in exchange.calls]
-        # Of two calls with one id, the SDK would send only one.
+        # If two calls had the same id, the SDK would send only one of them.
         kept_ids = {item.get("call_id") for item in self._items}
         taken = kept_ids | {call.id for call in calls}
         unused = (id for number in itertools.count() if (id := f"call{number:05}") not in taken)
@@ -130,7 +138,10 @@ class Memory:
 
 
 def _without_rejected(turns: list[Turn], is_last_rejected: bool = False) -> list[Turn]:
-    """A guardrail has judged a message together with the unanswered ones before it, which would trip it for ever."""
+    """Removes the messages that an input guardrail rejected, and the unanswered messages before them.
+
+    The guardrail judged all of them together, so they would trip it again in every later turn.
+    """
     kept: list[Turn] = []
     is_rejected = is_last_rejected
     for turn in reversed(turns):
@@ -149,7 +160,7 @@ def _was_rejected(turn: Turn) -> bool:
 
 
 def _ends_with_response(result: RunResult) -> bool:
-    """Otherwise a tool or an error handler has ended the run, with items that OpenAI has not seen."""
+    """Returns False if a tool or an error handler ended the run, which adds items that OpenAI has not seen."""
     output = result.raw_responses[-1].output
     return bool(output and result.new_items) and result.new_items[-1].raw_item == output[-1]
 
@@ -162,9 +173,10 @@ def _items(exchange: Exchange) -> Iterator[Any]:
     elif not exchange.calls:
         yield {"role": exchange.role, "content": text}
     elif text:
-        # For chat completions, the SDK joins only this form of a message with the calls that follow.
+        # For chat completions, the SDK only merges a message in this format with the calls that follow it.
         content = [{"type": "output_text", "text": text, "annotations": []}]
         yield {"type": "message", "role": "assistant", "status": "completed", "content": content}
+
     for call in exchange.calls:
         yield {
             "type": "function_call",

@@ -1,4 +1,4 @@
-"""A model of the OpenAI Agents SDK whose requests are steps."""
+"""Wraps a model of the OpenAI Agents SDK, so that each request is recorded as a step."""
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
@@ -52,7 +52,8 @@ class RecordedModel(Model):
         self._has_written = False
 
     def __getattr__(self, name: str) -> Any:
-        # `copy` looks for methods before the object has attributes.
+        # `copy` looks up methods before the object has any attributes, which must not cause endless
+        # recursion.
         return getattr(object.__getattribute__(self, "_model"), name)
 
     def get_default_model_settings(self) -> ModelSettings | None:
@@ -66,7 +67,7 @@ class RecordedModel(Model):
 
     def get_retry_advice(self, request: ModelRetryAdviceRequest) -> ModelRetryAdvice | None:
         if self._has_written:
-            # Only the task's next try can take half an answer back.
+            # The SDK must not retry, because only the task's next try can discard half an answer.
             return ModelRetryAdvice(normalized=ModelRetryNormalizedError(is_abort=True))
         return self._model.get_retry_advice(request)
 
@@ -116,37 +117,48 @@ class RecordedModel(Model):
 
     async def _stream(self, request: Object, observed: Observed) -> Object:
         view = self._view
-        # The run goes on, so that text was not its answer.
+        # The run continues, so the withheld text was not the final answer, and can be written now.
         await self._write([{"type": "text", "text": view.withheld_text}, *view.withheld_parts])
         response, items = await self._read_stream(request, observed)
-        billed, observed.usage = observed.usage, None
+        billed = observed.usage
+        observed.usage = None
         await report_response(current_meter.get(), self._name, billed)
-        output, ending = _dumped(items), finish_parts(observed.finish_reason)
+
+        output = _dumped(items)
+        ending = finish_parts(observed.finish_reason)
         calls = [item for item in output if item["type"] == "function_call"]
         if ending and calls and calls[-1].get("arguments", "") in ("", "{}"):
             calls[-1]["arguments"] = CUT_ARGUMENTS
+
         withheld = "".join(ItemHelpers.extract_text(item) or "" for item in items) if view.may_reject else ""
         parts = citations_in(output) + ([] if calls else ending)
         if calls or not withheld:
             await self._write([{"type": "text", "text": withheld}, *parts])
-            withheld, parts = "", []
+            withheld = ""
+            parts = []
+
         usage = response.usage and response.usage.model_dump(mode="json", exclude_none=True)
+        raw_usage = None
+        if request["model_settings"].preserve_raw_usage:
+            raw_usage = _extract_raw_usage_snapshot(response)
+
         return without_none(
             id=response.id,
             output=output,
             usage=usage,
             request_id=getattr(response, "_request_id", None),
-            raw_usage=_extract_raw_usage_snapshot(response)
-            if request["model_settings"].preserve_raw_usage
-            else None,
+            raw_usage=raw_usage,
             withheld=withheld or None,
             withheld_parts=parts or None,
             shown=await view.show_output(output, request["tools"]) or None,
         )
 
     async def _read_stream(self, request: Object, observed: Observed) -> tuple[Response, list[Any]]:
-        """Shows text and reasoning as they arrive. Returns the response and its items."""
-        response, items, phases = None, [], Phases()
+        """Streams text and reasoning as they arrive. Returns the response and its items."""
+        response = None
+        items = []
+        phases = Phases()
+
         async for event in self._open_stream(request):
             # The chunks of a chat completion have more details than the SDK's copy of their usage.
             if not (observed.finish_reason and observed.usage):
@@ -161,13 +173,14 @@ class RecordedModel(Model):
                 items.append(event.item)
             elif event.type == "response.completed":
                 response = event.response
+
         if not response:
             raise RuntimeError(NO_FINISH_REASON)
         # Some servers do not repeat the items at the end.
         return response, response.output or items
 
     def _open_stream(self, request: Object) -> AsyncIterator[TResponseStreamEvent]:
-        """The SDK passes these by position when it streams, so a model may have other names for them."""
+        """Passes these arguments by position, as the SDK does, because a model may have other names for them."""
         names = (
             "system_instructions",
             "input",

@@ -1,4 +1,6 @@
-"""Copies agents of the OpenAI Agents SDK for one run, so that all that they do happens in a task's steps."""
+"""Copies the agents of an OpenAI Agents SDK run, and wraps their models, tools and callbacks so that each is
+a step.
+"""
 
 import copy
 import dataclasses
@@ -38,7 +40,7 @@ from ._tools import Tools
 from ._usage import MeteringHooks
 from ._view import View, arguments_of
 
-# Set while an agent that is used as a tool begins its run.
+# The calling recorder, while an agent that is used as a tool begins its run.
 _calling: ContextVar["Recorder | None"] = ContextVar("muster_calling_recorder", default=None)
 
 
@@ -68,7 +70,7 @@ class Recorder:
         self._config = config
         self._input_guardrails = list(config.input_guardrails or [])
         self._handles_invalid_output = False
-        # By the id of an agent: that agent, and its copy.
+        # Each original agent and its copy, by the original's `id()`.
         self._copies: dict[int, tuple[Agent[Any], Agent[Any]]] = {}
 
     def uses_responses(self, agent: Agent[Any]) -> bool:
@@ -81,7 +83,7 @@ class Recorder:
         self._input_guardrails += guardrails
 
     def original_of(self, agent: Agent[Any]) -> Agent[Any]:
-        """An agent that is no copy is returned itself."""
+        """Returns the agent that a copy was made from, or the agent itself if it is not a copy."""
         return next((original for original, copied in self._copies.values() if copied is agent), agent)
 
     async def run(
@@ -89,10 +91,12 @@ class Recorder:
     ) -> RunResult:
         """Runs an agent to its end, and asks for each approval."""
         _Runner.install()
-        agent, options = self._agent(original), self._options(options)
+        agent = self._agent(original)
+        options = self._options(options)
         if self._steering:
             options["run_config"] = self._steering.configure(agent, options)
-        # A resumed run has its context from the state, with the approvals.
+
+        # A resumed run takes its context from the state, which includes the approvals.
         context = options.pop("context", None)
         try:
             result = await runner(agent, input, context=context, **options)
@@ -109,8 +113,9 @@ class Recorder:
             self.steps.raise_if_fatal()
             raise
         self.steps.raise_if_fatal()
+
         if isinstance(context, RunContextWrapper):
-            # A resumed run counts in a copy.
+            # A resumed run counts its usage in a copy of the context.
             vars(context.usage).update(vars(result.context_wrapper.usage))
         return result
 
@@ -125,7 +130,7 @@ class Recorder:
         return Recorder(steps, self._approver, options.get("run_config") or self._config, is_nested=True)
 
     def _options(self, options: Object) -> Object:
-        # Models that are named stay names, since the SDK takes their default settings from those.
+        # A model name stays a name, because the SDK derives the default settings from it.
         config = dataclasses.replace(
             self._config,
             model=self._model(self._config.model),
@@ -151,15 +156,17 @@ class Recorder:
 
     async def _approve(self, item: ToolApprovalItem) -> tuple[bool, str | None]:
         if self.original_of(item.agent) is item.agent:
-            # Its run is one step, so a replay could not continue it.
+            # The nested run is a single step, so a replay could not continue it after the approval.
             raise self.steps.fatal(
                 f"the tool {item.name} needs approval, but some options of as_tool() prevent Muster from waiting"
                 " for approvals. Remove these options from "
                 "as_tool(): on_stream, " + ", ".join(STORE_OPTIONS)
             )
+
         is_as_before = self.steps.began_in_checkpoint
         arguments = (item.arguments or "{}") if is_as_before else arguments_of(as_json(item.raw_item))
-        id, prompt = str(item.call_id), f"Run {item.name} with {arguments}?"
+        id = str(item.call_id)
+        prompt = f"Run {item.name} with {arguments}?"
         shown_call = None if self.view.is_hidden else id
         is_approved, reason = await ask_approval(
             self.steps.task._attempt, prompt, id, self._approver, shown_call
@@ -174,11 +181,12 @@ class Recorder:
     def _agent(self, original: Agent[Any]) -> Agent[Any]:
         if id(original) in self._copies:
             return self._copies[id(original)][1]
+
         agent = copy.copy(original)
         self._copies[id(original)] = original, agent
 
         async def get_all_tools(context: RunContextWrapper[Any]) -> list[Tool]:
-            # The SDK lists an agent's tools, with those of MCP servers, before each call of a model.
+            # The SDK lists an agent's tools, including those of MCP servers, before each model request.
             self.view.begin_response(agent, self._may_reject_answer(agent))
             if self._steering:
                 self._steering.context = context
@@ -212,7 +220,7 @@ class Recorder:
 
         async def invoke(context: RunContextWrapper[Any], arguments: str) -> Agent[Any]:
             if not target:
-                # No record can hold an agent, so a replay has to choose again.
+                # An agent cannot be stored in a record, so a replay has to run the choice again.
                 return self._agent(await original.on_invoke_handoff(context, arguments))
             await self.steps.callback(f"handoff {original.tool_name}", invoke_as_step)(context, arguments)
             return self._agent(target)
@@ -223,20 +231,22 @@ class Recorder:
         return handoff
 
     async def _invoke(self, tool: FunctionTool, context: ToolContext[Any], arguments: str) -> Any:
-        # A run that the tool begins has its own steps, or none.
+        # A run that the tool begins must not inherit the recording config. It gets its own steps, or none.
         context.run_config = self._config
         with _called_by(self if tool._is_agent_tool and not self._began_unrecorded() else None):
             return await tool.on_invoke_tool(context, arguments)
 
     def _began_unrecorded(self) -> bool:
-        """An older library ran an agent tool as one step, so its own tools' operations are directly inside that."""
+        """Returns whether an older release began this agent tool, which it ran as one step without model
+        steps.
+        """
         attempt = self.steps.task._attempt
         inside = attempt.replay.records.inside(attempt.scope().key) if self.steps.began_in_checkpoint else []
         return bool(inside) and all(record["name"] != "model" for record in inside)
 
 
 class _Runner(AgentRunner):
-    """Records an agent that is used as a tool. Nothing but the SDK's default runner gets to see that agent's run."""
+    """Records an agent that is used as a tool. Only the SDK's default runner can intercept that agent's run."""
 
     def __init__(self, inner: AgentRunner) -> None:
         self._inner = inner
@@ -249,7 +259,8 @@ class _Runner(AgentRunner):
     async def run(self, starting_agent: Agent[Any], input: Any, **options: Any) -> RunResult:
         caller = _calling.get()
         with _called_by(None):
-            # A replay would add to a history outside Muster again, so such a run stays within the tool's step.
+            # A replay would add to a history outside Muster a second time, so such a run stays inside the
+            # tool's step.
             if not caller or any(options.get(name) is not None for name in STORE_OPTIONS):
                 return await self._inner.run(starting_agent, input, **_metered(options))
             recorder = caller.nested(starting_agent, options)
@@ -259,14 +270,17 @@ class _Runner(AgentRunner):
         return self._inner.run_sync(*args, **options)
 
     def run_streamed(self, *args: Any, **options: Any) -> Any:
-        # The streamed run inherits this context, and its own inner runs are no tool's.
+        # The streamed run inherits this context, but the runs inside it do not belong to an agent tool.
         with _called_by(None):
             return self._inner.run_streamed(*args, **_metered(options))
 
 
 def _metered(options: Object) -> Object:
-    """The options of a run that may have begun inside a recorded one, and has no steps that count its requests."""
-    meter, config = current_meter.get(None), options.get("run_config")
+    """Adds usage counting to a run that begins inside a recorded run, but has no steps that count its
+    requests.
+    """
+    meter = current_meter.get(None)
+    config = options.get("run_config")
     is_recorded = isinstance(getattr(config, "model_provider", None), RecordedProvider)
     if not meter or is_recorded or not meter.attempt.is_own_thread():
         return options

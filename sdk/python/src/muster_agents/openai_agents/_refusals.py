@@ -1,4 +1,4 @@
-"""What the OpenAI Agents SDK has that a replay could not continue."""
+"""Rejects the features of the OpenAI Agents SDK that a replay could not continue."""
 
 from typing import Any
 
@@ -9,17 +9,17 @@ from .._shared.errors import Fatal
 from .._shared.values import Object
 
 STORE_OPTIONS = ("session", "conversation_id", "previous_response_id")
-"""The options of a run that name a history outside Muster."""
+"""The run options that refer to a history outside Muster."""
 
 
 def target_of(handoff: Agent[Any] | Handoff[Any, Any]) -> Agent[Any] | None:
-    """None for a `Handoff` that chooses its agent when it is invoked."""
+    """Returns a handoff's agent, or None for a `Handoff` that chooses its agent when it is invoked."""
     target = handoff if isinstance(handoff, Agent) else handoff._agent_ref and handoff._agent_ref()
     return target if isinstance(target, Agent) else None
 
 
 def reachable(first: Agent[Any], *, through_tools: bool = False) -> list[Agent[Any]]:
-    """An agent and those that it can hand off to, nearest first."""
+    """Returns an agent and all agents that it can hand off to, nearest first."""
     found = [first]
     for agent in found:
         others = [target_of(handoff) for handoff in agent.handoffs]
@@ -37,6 +37,7 @@ def refuse_options(options: Object, config: RunConfig, has_input: bool) -> None:
             "the option `session` is not supported, because a replay would add the same messages to the "
             "session twice. Remove the option: Muster stores the conversation for you"
         )
+
     for name in STORE_OPTIONS:
         if options.get(name) is not None and not has_input:
             raise Fatal(
@@ -44,6 +45,7 @@ def refuse_options(options: Object, config: RunConfig, has_input: bool) -> None:
                 "sends the history. Remove the option. To chain responses within one run, use "
                 "`auto_previous_response_id`"
             )
+
     if config.sandbox is not None:
         raise Fatal(
             "`run_config.sandbox` is not supported, because a replay cannot restore the files in the sandbox: "

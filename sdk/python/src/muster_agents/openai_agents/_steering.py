@@ -1,7 +1,7 @@
-"""Passes a task's steering messages to an agent of the OpenAI Agents SDK.
+"""Passes steering messages, which users send while a task is running, to an agent of the OpenAI Agents SDK.
 
-The SDK accepts new input only while a run is paused. This module therefore inserts the messages into each request
-with an input filter, and at the end into the items that are kept for the next turn.
+The SDK accepts new input only while a run is paused. This module therefore inserts the messages into each
+request with an input filter, and finally into the items that are saved for the next turn.
 """
 
 import dataclasses
@@ -24,7 +24,7 @@ def _identity(item: Any) -> object:
 
 
 class _Anchor(NamedTuple):
-    """The item that a message follows. An index would not do, because a handoff's filter may remove items."""
+    """The item that a message follows. An index is not enough, because a handoff's filter may remove items."""
 
     identity: object
     # How many equal items come before it.
@@ -37,7 +37,8 @@ class _Anchor(NamedTuple):
         return cls(identities[-1], identities.count(identities[-1]) - 1)
 
     def index_after(self, items: list[Any]) -> int | None:
-        found = [index for index, it in enumerate([None, *map(_identity, items)]) if it == self.identity]
+        identities = [None, *map(_identity, items)]
+        found = [index for index, identity in enumerate(identities) if identity == self.identity]
         return found[self.occurrence] if self.occurrence < len(found) else None
 
 
@@ -69,17 +70,22 @@ class Steering:
         sends_only_new_items = any(options.get(name) for name in _SERVER_HISTORY_OPTIONS)
 
         async def add_messages(data: CallModelData[Any]) -> ModelInputData:
-            request, items = data.model_data, data.model_data.input
+            request = data.model_data
+            items = data.model_data.input
             guardrails = [*first.input_guardrails, *(config.input_guardrails or [])]
-            guardrails += [] if data.agent is first else data.agent.input_guardrails
-            # Readers get the tools' results before the message that follows them.
+            if data.agent is not first:
+                guardrails += data.agent.input_guardrails
+
+            # Readers must get the tools' results before the message that follows them.
             await self._view.show_open_results(items)
             if text := await self._take(data.agent, guardrails):
                 self._messages.append(_Message(text, [_Anchor.at_end(items)]))
+
             if not sends_only_new_items:
                 request.input = self.inserted(items, len(items))
             elif text:
                 request.input = [*items, _user_item(text)]
+
             if config.call_model_input_filter:
                 request = await call(config.call_model_input_filter, data)
             return request
@@ -96,6 +102,7 @@ class Steering:
             # A message never moves in front of an earlier one.
             index = max(index, fallback if found is None else found)
             by_index[index].append(_user_item(message.text))
+
         result = list(items)
         for index, messages in reversed(by_index.items()):
             result[index:index] = messages
@@ -103,7 +110,9 @@ class Steering:
 
     async def _take(self, agent: Agent[Any], guardrails: list[InputGuardrail[Any]]) -> str:
         text: str = await self._steps.run(STEERING_STEP, lambda: take_steering(self._steps.task._attempt))
-        for guardrail in guardrails if text else ():
+        if not text:
+            return text
+        for guardrail in guardrails:
             verdict = await guardrail.run(agent, [_user_item(text)], self.context)
             if verdict.output.tripwire_triggered:
                 raise InputGuardrailTripwireTriggered(verdict)

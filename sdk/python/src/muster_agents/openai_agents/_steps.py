@@ -1,4 +1,6 @@
-"""Runs the parts of one run of the OpenAI Agents SDK as steps, and records what they change in its context."""
+"""Runs the parts of one OpenAI Agents SDK run as steps, and records the changes that they make to its
+context.
+"""
 
 import functools
 import inspect
@@ -16,9 +18,9 @@ from .._shared.values import Object, digest
 from .._worker.task import Task
 from ._context import Change, Snapshot, apply
 
-# A record that has more than the result has the result under this key.
+# If a step records more than its result, the result is stored under this key.
 _RESULT = "$result"
-# A step that a deploy has removed is never replayed.
+# The longest wait for recorded steps to be replayed. A step that a deployment has removed never is.
 _REPLAY_SECONDS_MAX = 1
 
 
@@ -35,27 +37,34 @@ def is_recordable(value: Any) -> bool:
 
 
 async def call(function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-    """As the SDK calls back: a plain `def` runs in the event loop."""
+    """Calls a function as the SDK does, which runs a synchronous function directly in the event loop."""
     result = function(*args, **kwargs)
     return await result if inspect.isawaitable(result) else result
 
 
 class Steps:
-    """`subject` tells this run from others beside it. `caller` is the run that uses this one's agent as a tool."""
+    """Runs the steps of one run.
+
+    `subject` distinguishes this run from parallel runs. `caller` is the run that uses this run's agent as a
+    tool.
+    """
 
     def __init__(self, task: Task, context: Any, subject: Any, caller: "Steps | None" = None) -> None:
         replay = task._attempt.replay
         self.task = task
         self._scope = task._attempt.scope()
         self.is_inside_step = self._scope is not replay.root
-        # An older library, which recorded only models and function tools, wrote a checkpoint without digests.
-        self.began_in_checkpoint: bool = (
-            caller.began_in_checkpoint
-            if caller
-            else any(record["kind"] == "step" and "digest" not in record for record in replay.records.all())
-        )
+        # An older release recorded only models and function tools, in a checkpoint without digests.
+        if caller:
+            self.began_in_checkpoint: bool = caller.began_in_checkpoint
+        else:
+            self.began_in_checkpoint = any(
+                record["kind"] == "step" and "digest" not in record for record in replay.records.all()
+            )
+
         self.last_error: Exception | None = None
-        # The SDK gives most errors to the model as text. These have to end the run, and its callers' runs.
+        # The SDK passes most errors to the model as text. These errors must end the run and the runs of its
+        # callers.
         self._fatal_errors: list[Fatal] = caller._fatal_errors if caller else []
         context = context.context if isinstance(context, RunContextWrapper) else context
         self._context = None if isinstance(context, Task) or self.began_in_checkpoint else context
@@ -65,7 +74,8 @@ class Steps:
         self._last_recorded_order = max((record.get("order", 0) for record in finished), default=0)
 
     def fatal(self, message: str) -> Fatal:
-        self._fatal_errors.append(error := Fatal(message))
+        error = Fatal(message)
+        self._fatal_errors.append(error)
         return error
 
     def raise_if_fatal(self) -> None:
@@ -75,7 +85,10 @@ class Steps:
     async def run(
         self, name: str, work: Callable[[], Awaitable[Any]], id: object = None, notes: Object | None = None
     ) -> Any:
-        """`id` tells parallel steps of one name apart. What `work` adds to `notes` is there in a replay too."""
+        """Runs `work` as a step. `id` distinguishes parallel steps with the same name.
+
+        Whatever `work` adds to `extras` is recorded with the result, and is restored in a replay.
+        """
         notes = {} if notes is None else notes
         has_run = False
 
@@ -100,6 +113,7 @@ class Steps:
             if isinstance(error, Fatal):
                 self._fatal_errors.append(error)
             raise
+
         if not _has_notes(recorded):
             return recorded
         if not has_run:
@@ -108,7 +122,7 @@ class Steps:
         return notes.pop(_RESULT)
 
     def callback(self, name: str, function: Any, id_of: Callable[..., object] | None = None) -> Any:
-        """A function whose calls are steps. A setting that is no function, such as None or a bool, stays."""
+        """Wraps a function so that each call is a step. A value that is not a function is returned unchanged."""
         if not callable(function) or self.began_in_checkpoint:
             return function
 
@@ -120,7 +134,9 @@ class Steps:
         return recorded
 
     async def _await_recorded_changes(self) -> None:
-        """After a crash among parallel steps, those that had ended must not overwrite what this one changes."""
+        """Waits until recorded parallel steps have been replayed, so that their changes cannot overwrite this
+        step's.
+        """
         if self._context is not None:
             await self.task._attempt.changed.until(
                 lambda: self._scope.last_order >= self._last_recorded_order, _REPLAY_SECONDS_MAX

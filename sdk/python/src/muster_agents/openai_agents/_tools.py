@@ -1,4 +1,6 @@
-"""Tools of the OpenAI Agents SDK whose calls are steps. A hosted tool runs within the model's request."""
+"""Wraps the tools of the OpenAI Agents SDK, so that each call is a step. Hosted tools run inside the model
+request.
+"""
 
 import copy
 import json
@@ -38,7 +40,7 @@ _EDITOR_METHODS = ("create_file", "update_file", "delete_file")
 
 
 class Tools:
-    """`invoke` calls a function tool inside its step."""
+    """Makes recorded copies of tools. `invoke` calls a function tool inside its step."""
 
     def __init__(self, steps: Steps, view: View, invoke: Invoke) -> None:
         self._steps = steps
@@ -48,6 +50,7 @@ class Tools:
     def recorded(self, original: Tool) -> Tool:
         if getattr(original, _IS_RECORDED, False):
             return original
+
         tool = copy.copy(original)
         vars(tool)[_IS_RECORDED] = True
         if isinstance(tool, FunctionTool) and isinstance(original, FunctionTool):
@@ -67,6 +70,7 @@ class Tools:
             tool.on_approval_request = self._steps.callback(
                 "on_approval_request", tool.on_approval_request, lambda request: request.data.id
             )
+
         if isinstance(tool, ShellTool | CustomTool | ApplyPatchTool):
             tool.needs_approval = self._recorded_policy(tool.needs_approval)
             tool.on_approval = self._steps.callback("on_approval", tool.on_approval, lambda _, it: it.call_id)
@@ -79,7 +83,9 @@ class Tools:
         }
 
     def _recorded_policy(self, needs_approval: Any) -> Any:
-        """If a replay decided otherwise, it would run a call that was denied."""
+        """Records the decision to ask for approval. If a replay decided otherwise, it would run a denied
+        call.
+        """
         return self._steps.callback("needs_approval", needs_approval, lambda _context, _arguments, id: id)
 
     def _record_custom(self, tool: CustomTool, function: Callable[..., Any]) -> None:
@@ -93,7 +99,8 @@ class Tools:
             return await self._call_function(original, context, arguments)
 
         async def needs_approval(context: RunContextWrapper[Any], arguments: Object, id: str) -> bool:
-            # The SDK also asks if validation changes the arguments, but sees that only with its own invoker.
+            # The SDK also asks for approval if validation changes the arguments, but only detects that with
+            # its own invoker.
             decision = await evaluate_function_tool_approval(original, context, json.dumps(arguments), id)
             return decision.outcome == "require_approval"
 
@@ -104,22 +111,28 @@ class Tools:
         tool.tool_output_guardrails = recorded_guardrails(self._steps, original.tool_output_guardrails)
 
     async def _call_function(self, tool: FunctionTool, context: ToolContext[Any], arguments: str) -> Any:
-        view, id, shared_usage = self._view, context.tool_call_id, context.usage
+        view = self._view
+        id = context.tool_call_id
+        shared_usage = context.usage
         notes: Object = {}
 
         async def execute() -> Any:
-            # In a copy, this call's requests can be told from those of parallel calls.
-            before, context.usage = _copy_of(shared_usage), _copy_of(shared_usage)
+            # Counting in a copy separates this call's requests from those of parallel calls.
+            before = _copy_of(shared_usage)
+            context.usage = _copy_of(shared_usage)
             try:
                 output = await self._invoke(tool, context, arguments)
             finally:
-                used, context.usage = _difference(before, context.usage), shared_usage
+                used = _difference(before, context.usage)
+                context.usage = shared_usage
+
             if used.requests:
                 notes["usage"] = serialize_usage(used)
             if getattr(context, _DEFAULT_FAILURE_HANDLED_ATTR, False):
                 notes["has_failed"] = True
+
             if not is_recordable(output):
-                # This is what the model would get.
+                # This is what the SDK would send to the model.
                 output = as_json(output) if tool.output_json_schema else str(output)
             if tool.tool_output_guardrails or view.may_reject_results:
                 notes["is_withheld"] = True
@@ -130,7 +143,7 @@ class Tools:
         output = await self._steps.run(f"tool {id}", execute, notes=notes)
         if "usage" in notes:
             shared_usage.add(deserialize_usage(notes["usage"]))
-        # The SDK does not check an error's text against the tool's output schema.
+        # This flag keeps the SDK from validating an error's text against the tool's output schema.
         setattr(context, _DEFAULT_FAILURE_HANDLED_ATTR, "has_failed" in notes)
         if "is_withheld" in notes:
             view.open_calls.add(id)

@@ -20,7 +20,9 @@ async def report_response(meter: ModelMeter, model: str | None, usage: ModelUsag
 
 
 class MeteringHooks(RunHooks[Any]):
-    """For a run whose requests are no steps, as `Runner.run` in a guardrail. It passes all on to that run's `hooks`."""
+    """Counts the requests of a run that has no steps, such as `Runner.run` in a guardrail. It wraps the run's
+    hooks.
+    """
 
     def __init__(self, meter: ModelMeter, hooks: RunHooks[Any] | None, config: object) -> None:
         self._meter = meter
@@ -43,5 +45,7 @@ class MeteringHooks(RunHooks[Any]):
         await self._hooks.on_llm_end(context, agent, response)
 
     def _counts(self, agent: Agent[Any]) -> bool:
-        """A callback may run the copy of an agent that it was given, whose model counts its own requests."""
+        """Returns False for a recorded copy of an agent, whose model counts its own requests. A callback may
+        run one.
+        """
         return not getattr(self._model or agent.model, "counts_requests", False)

@@ -1,4 +1,7 @@
-"""What the task's readers are shown of a run of the OpenAI Agents SDK."""
+"""Writes the tool calls, results and final answer of an OpenAI Agents SDK run to the task's stream.
+
+To *show* something is to write it to that stream. Text is *withheld* while a guardrail may still reject it.
+"""
 
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
@@ -13,7 +16,8 @@ from .._shared.parts import ToolResultPart, WorkerPart
 from .._shared.values import Object, as_text
 from ._steps import Steps, as_json
 
-# The types of the calls that the application runs or approves, with a name for those that have none.
+# The types of the calls that the application runs or approves, with a display name for types that have no
+# name.
 _CALLS = {
     "function_call": "",
     "custom_tool_call": "",
@@ -26,28 +30,32 @@ _CALLS = {
 
 
 class View:
-    """An agent that is used as a tool answers its caller, so its view `is_hidden`."""
+    """The view of an agent that is used as a tool is hidden, because that agent answers its caller and not
+    the user.
+    """
 
     def __init__(self, steps: Steps, is_hidden: bool) -> None:
         self.is_hidden = is_hidden
         self._steps = steps
         self._task = steps.task
-        # The agent that was last asked, and whether a guardrail or an error handler may yet reject its answer.
+        # The agent of the latest request, and whether a guardrail or an error handler may still reject its
+        # answer.
         self._agent: Agent[Any] | None = None
         self.may_reject = False
-        # The last response's text, if that is why it was not streamed.
+        # The last response's text, if it was not streamed because it might be rejected.
         self.withheld_text = ""
         self.withheld_parts: list[WorkerPart] = []
         self.has_handled_error = False
-        # The ids of the calls that were shown, and whose results were not.
+        # The ids of the calls that were shown, but whose results were not.
         self.open_calls: set[str] = set()
 
     def begin_response(self, agent: Agent[Any], may_reject: bool) -> None:
-        self._agent, self.may_reject = agent, may_reject
+        self._agent = agent
+        self.may_reject = may_reject
 
     @property
     def may_reject_results(self) -> bool:
-        """Whether a tool's result can become the answer, and be rejected as that."""
+        """Whether a tool's result can become the final answer, and then be rejected."""
         return (
             self.may_reject and self._agent is not None and self._agent.tool_use_behavior != "run_llm_again"
         )
@@ -61,9 +69,10 @@ class View:
             if kind == "image_generation_call" and item.get("result"):
                 media_type = f"image/{item.get('output_format') or 'png'}"
                 await self._task.part(file_part(media_type, item["result"]))
-            # A handoff is a function's call too, but no tool's.
+            # A handoff is also a function call, but it is not in `tools`.
             elif kind in _CALLS and (kind != "function_call" or item["name"] in names):
-                ids.append(id := item.get("call_id") or item["id"])
+                id = item.get("call_id") or item["id"]
+                ids.append(id)
                 name = item.get("name") or _CALLS[kind]
                 await self._task.part(call_part(id, name, arguments_of(item)))
         return ids
@@ -79,9 +88,12 @@ class View:
         )
 
     async def show_open_results(self, items: Sequence[Any]) -> None:
-        """Shows results as the model gets them, which is after guardrails, timeouts and the SDK's error handling."""
+        """Shows results as the model receives them, which is after guardrails, timeouts and error handling."""
+        if not self.open_calls:
+            return
+
         parts = []
-        for item in reversed(items) if self.open_calls else ():
+        for item in reversed(items):
             call = item.get("call_id") or item.get("approval_request_id")
             if call in self.open_calls and item.get("type") not in _CALLS:
                 self.open_calls.remove(call)
@@ -97,7 +109,8 @@ class View:
         if self.withheld_text or self.has_handled_error:
             text = as_text(displayable(as_json(result.final_output)))
             parts: list[WorkerPart] = [{"type": "text", "text": text}] if text else []
-            parts += [] if self.has_handled_error else self.withheld_parts
+            if not self.has_handled_error:
+                parts += self.withheld_parts
             with exempt_from_budget():
                 await self._steps.run("answer", lambda: self._show_all(parts))
 
@@ -125,7 +138,7 @@ def _output_of(item: Object) -> Any:
 
 
 def _result(call: str, output: Any) -> ToolResultPart:
-    # pydantic rejects some values that the SDK accepts, such as a set as a dict's key.
+    # Pydantic rejects some values that the SDK accepts, such as a set as a dict's key.
     with suppress(TypeError, ValueError):
         output = as_json(output)
     return {
@@ -136,7 +149,9 @@ def _result(call: str, output: Any) -> ToolResultPart:
 
 
 def _without_file_data(output: Any) -> Any:
-    """A file's base64 may come without the `data:` and the type by which `without_files` knows it."""
+    """Removes a file's base64, which may lack the `data:` prefix and media type that `without_files` looks
+    for.
+    """
     if isinstance(output, list):
         return [_without_file_data(item) for item in output]
     if isinstance(output, dict) and output.get("type") in ("file", "input_file"):

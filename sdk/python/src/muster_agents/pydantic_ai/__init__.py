@@ -1,6 +1,6 @@
 """Runs a pydantic-ai agent in a task. Model requests, tool calls and output functions are recorded as steps."""
 
-# First, so that an unsupported version fails with a clear error.
+# This import comes first, so that an unsupported version fails with a clear error.
 from ._requirements import FRAMEWORK as _FRAMEWORK  # noqa: F401
 
 # isort: split
@@ -46,7 +46,7 @@ __all__ = ["ModelUsage", "Output", "run"]
 Output = TypeVar("Output")
 """The output type of the Pydantic AI agent that you pass to `run`."""
 
-# Another try would end in the same way.
+# These errors are fatal, because another try would end in the same way.
 _FINAL_ERRORS = (
     ContentFilterError,
     ModelQuotaExceededError,
@@ -92,6 +92,7 @@ async def run(
             "run() does not accept `conversation`, because Muster stores the messages for you. Remove the "
             "option. If you want to supply your own history, pass `message_history` instead"
         )
+
     if prompt is not None:
         options = {"message_history": None, **options, "user_prompt": prompt}
     has_own_input = "message_history" in options
@@ -100,7 +101,8 @@ async def run(
         memory = None
     elif isinstance(memory, EllipsisType):
         memory = f"pydantic_ai:{agent.name}" if agent.name else "pydantic_ai"
-    # The name that pydantic-ai would infer is that of this function's parameter.
+
+    # pydantic-ai would otherwise infer the agent's name from this function's parameter.
     options = {"deps": task, "infer_name": False, **options}
     options["capabilities"] = list(options.get("capabilities") or ())
     files = kept_files(task)
@@ -117,6 +119,7 @@ async def run(
         RecordOutput(steps, view),
         *([Steering(steps)] if steering else []),
     ]
+
     token = _is_in_run.set(True)
     try:
         with (
@@ -136,6 +139,7 @@ async def run(
         raise
     finally:
         _is_in_run.reset(token)
+
     output: Output = result.output
     await view.show_answer(output)
     if memory is not None:

@@ -1,4 +1,6 @@
-"""Makes a step of a function that gets a pydantic-ai run's context, and repeats in a replay what it did to the run."""
+"""Runs a function that receives a pydantic-ai `RunContext` as a step, and repeats its effects on the run in a
+replay.
+"""
 
 from collections.abc import Awaitable, Callable
 from copy import copy
@@ -8,8 +10,9 @@ from typing import Any
 from pydantic_ai import RunContext, RunUsage
 from pydantic_ai.durable_exec import CallToolResult
 
-# How pydantic-ai's own engines record a call. The public way to these, `BaseDurabilityCapability`, refuses a toolset
-# without an id and a model that is not registered, and makes no steps of a run's own toolsets.
+# pydantic-ai's own durable engines record calls with these private functions. The public interface to them,
+# `BaseDurabilityCapability`, rejects toolsets without an id and unregistered models, and does not record a
+# run's own toolsets.
 from pydantic_ai.durable_exec._toolset import (
     apply_unit_side_effects,
     guard_run_context,
@@ -25,7 +28,7 @@ from ._usage import counting_delegates
 
 Work = Callable[[RunContext[Any]], Awaitable[Any]]
 
-# For pydantic-ai's messages about what a function may not do with its context.
+# The words that pydantic-ai uses in its errors about what a function may not do with its context.
 _NOUNS = {"unit_noun": "step", "container_noun": "handler"}
 
 
@@ -37,7 +40,7 @@ class Call:
         self._has_run = False
 
     async def run(self, name: str, *about: object) -> Any:
-        """`about` tells the call from others of its name."""
+        """Runs the function as a step. `identity` distinguishes the call from others with the same name."""
 
         async def record() -> StepResult:
             recorded, _ = await self.execute()
@@ -48,20 +51,25 @@ class Call:
     async def execute(
         self, is_watched: Callable[[], bool] = lambda: True
     ) -> tuple[StepResult, CallToolResult]:
-        """Within the step. Returns its record, and the result as the function gave it."""
+        """Calls the function inside the step. Returns the step's result, and the function's unserialized
+        result.
+        """
         self._has_run = True
         ctx = self._ctx
-        before, usage = self._changes.digests(), copy(ctx.usage)
-        # With a copy, what the function's own agents use can be told from what parallel tools use.
+        before = self._changes.digests()
+        usage = copy(ctx.usage)
+        # Counting in a copy separates the usage of the function's own agents from that of parallel tools.
         own = guard_run_context(replace(ctx, usage=copy(usage)), **_NOUNS)
+
         try:
             async with counting_delegates(own.usage):
-                # Only this second guard refuses `submit_output`.
+                # Only this second guard rejects `submit_output`.
                 with guarding_run_context(own, **_NOUNS):
                     result = await record_tool_call_result(self._work(own))
         except Exception:
             ctx.usage.incr(own.usage - usage)
             raise
+
         recorded: StepResult = {"result": CALL_RESULT.dump(result)}
         if (used := own.usage - usage) != RunUsage():
             recorded["usage"] = USAGE.dump(used)
@@ -72,7 +80,7 @@ class Call:
     async def finish(
         self, recorded: StepResult, on_result: Callable[[CallToolResult], None] = lambda _: None
     ) -> Any:
-        """After the step, and so in a replay too. Returns or raises as the function did."""
+        """Applies the recorded effects, also in a replay, and returns or raises as the function did."""
         if not self._has_run:
             self._changes.check_replay(recorded)
         if "usage" in recorded:

@@ -1,4 +1,6 @@
-"""Notices what a step has changed around a pydantic-ai run. A replay skips the step, and would lack that change."""
+"""Detects when a step changes a pydantic-ai run's `deps`, metadata or tools. A replay skips the step and its
+change.
+"""
 
 import dataclasses
 import enum
@@ -16,7 +18,7 @@ from ._steps import StepResult, Steps
 class Changes:
     steps: Steps
     ctx: RunContext[Any]
-    # For messages: what the step runs, and how to do without the change.
+    # The texts for error messages: what the step runs, and how to avoid the change.
     subject: str
     advice: str
 
@@ -36,7 +38,7 @@ class Changes:
         }
 
     def since(self, before: dict[str, str]) -> StepResult:
-        """The fields for the step's record."""
+        """Warns of each change since `before`, and returns the fields for the step's result."""
         changed = {what: digest for what, digest in self.digests().items() if digest != before[what]}
         for what in changed:
             log.warning("task %s: %s", self.steps.task.id, self._about(what))
@@ -52,11 +54,12 @@ class Changes:
 
 
 def _describe(value: Any, around: set[int]) -> str:
-    """All plain data, dataclasses and models, but no other objects, such as clients, whose state may vary."""
+    """Describes plain data, dataclasses and models for hashing. Other objects, such as clients, are ignored."""
     if value is None or isinstance(value, (str, bytes, bytearray, int, float, enum.Enum, *SCALARS)):
         return ascii(value)
     if id(value) in around:
         return "?"
+
     around = around | {id(value)}
     if isinstance(value, list | tuple):
         return f"[{','.join(_describe(item, around) for item in value)}]"

@@ -1,4 +1,4 @@
-"""Keeps a pydantic-ai agent's messages for the next turn, and joins them with the turns that came after."""
+"""Saves a pydantic-ai agent's messages for the next turn, and combines them with the turns that followed."""
 
 import itertools
 import json
@@ -36,7 +36,7 @@ def kept_files(task: Task) -> KeptFiles:
 
 def keep_messages(task: Task, name: str, messages: list[ai.ModelMessage], files: KeptFiles) -> None:
     if name in task._attempt.states:
-        # Neither run has all of the turn, and one agent must not get the other's system prompt.
+        # Neither run has the whole turn, and one agent must not get the other's system prompt.
         log.warning(
             "task %s: run() was called twice in one turn with memory=%r. The calls would overwrite each "
             "other's messages, so Muster cleared that memory. Pass a different `memory` name to each "
@@ -46,7 +46,7 @@ def keep_messages(task: Task, name: str, messages: list[ai.ModelMessage], files:
         )
         task.keep({}, name)
     else:
-        # A model gets a tool's result under its aliases.
+        # Aliases are used, because that is how the model receives a tool's result.
         text = ai.ModelMessagesTypeAdapter.dump_json(files.stripped(messages), by_alias=True)
         task.keep({"upto": task.id, "messages": displayable(json.loads(text)), **files.field()}, name)
 
@@ -54,7 +54,7 @@ def keep_messages(task: Task, name: str, messages: list[ai.ModelMessage], files:
 async def read_conversation(
     task: Task, name: str | None, files: KeptFiles
 ) -> tuple[list[ai.ModelMessage], list[Exchange]]:
-    """The messages that were kept under a name, and what was shown since."""
+    """Returns the messages that were saved under a name, and the exchanges of the turns since then."""
     state: _State = {} if name is None else await task.state(name)
     turns = await read_turns(task._attempt, files.attachments, after=state.get("upto"))
     history = History.of(turns, bool(task._attempt.replay.records.older_keys))
@@ -70,15 +70,20 @@ def input_of(
     *,
     has_results: bool = False,
 ) -> tuple[list[ai.ModelMessage], Prompt | None]:
-    """A run's `message_history` and `user_prompt`. `has_results`: it also gets those of the deferred calls."""
+    """Returns a run's `message_history` and `user_prompt`.
+
+    `has_results` is true if the run also receives the results of deferred tool calls.
+    """
     if prompt is None and exchanges and exchanges[-1].role == "user":
         *exchanges, last = exchanges
         prompt = _content(last)
+
     parts = [part for message in kept for part in message.parts]
     # A client may send its system message with every turn.
     known = [part.content for part in parts if isinstance(part, ai.SystemPromptPart)]
     exchanges = [it for it in exchanges if it.role not in _SYSTEM_ROLES or it.text not in known]
     _rename_calls(exchanges, {part.tool_call_id for part in parts if isinstance(part, ai.ToolCallPart)})
+
     messages = [*kept, *([] if has_results else _missing_results(kept))]
     messages += [message for exchange in exchanges for message in _messages(exchange)]
     if prompt is None and not has_results and messages and isinstance(messages[-1], ai.ModelResponse):
@@ -88,7 +93,9 @@ def input_of(
 
 
 def _rename_calls(exchanges: list[Exchange], kept_ids: set[str]) -> None:
-    """Anthropic refuses two calls with one id."""
+    """Gives new ids to calls that collide with saved ones, because Anthropic rejects two calls with the same
+    id.
+    """
     calls = [call for exchange in exchanges for call in exchange.calls]
     taken = kept_ids | {call.id for call in calls}
     free = (id for number in itertools.count() if (id := f"call{number:05}") not in taken)
@@ -98,7 +105,9 @@ def _rename_calls(exchanges: list[Exchange], kept_ids: set[str]) -> None:
 
 
 def _missing_results(kept: list[ai.ModelMessage]) -> list[ai.ModelMessage]:
-    """For a run that has ended with deferred calls. pydantic-ai would refuse every later message."""
+    """Adds results for the deferred calls of an earlier run. Without them, pydantic-ai rejects every later
+    message.
+    """
     answered = set()
     for message in reversed(kept):
         if isinstance(message, ai.ModelResponse):
@@ -125,7 +134,10 @@ def _messages(exchange: Exchange) -> list[ai.ModelMessage]:
 
 
 def _content(exchange: Exchange) -> Prompt:
-    return [*filter(None, [exchange.text]), *map(_file, exchange.files)] if exchange.files else exchange.text
+    if not exchange.files:
+        return exchange.text
+    texts = [exchange.text] if exchange.text else []
+    return [*texts, *map(_file, exchange.files)]
 
 
 def _file(file: File) -> ai.UserContent:

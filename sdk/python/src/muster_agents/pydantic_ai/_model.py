@@ -1,4 +1,4 @@
-"""Makes a step of each request to a pydantic-ai model."""
+"""Records each request to a pydantic-ai model as a step."""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -31,7 +31,7 @@ class RecordModel(AbstractCapability[Any]):
     view: View
 
     def get_ordering(self) -> CapabilityOrdering:
-        # What other capabilities wrap around the model is then inside the step.
+        # This puts the wrappers of all other capabilities inside the step.
         return CapabilityOrdering(position="outermost")
 
     def get_wrapper_model(self, model: Model) -> Model:
@@ -42,13 +42,15 @@ class RecordModel(AbstractCapability[Any]):
 
 
 def _can_stream(model: Model, is_retry: bool) -> bool:
-    """Whether a streamed request gives the response that a plain one would."""
+    """Returns whether a streamed request gives the same response as an ordinary request."""
     if isinstance(model, FallbackModel):
-        # It does not judge a streamed response, and cannot fall back if the stream breaks off again.
+        # A `FallbackModel` does not validate a streamed response, and cannot fall back if the stream breaks
+        # off again.
         judges = any(rule for name, rule in vars(model._predicates).items() if name != "exception_handlers")
         return not (judges or is_retry) and all(_can_stream(it, is_retry) for it in model.models)
     if isinstance(model, FunctionModel):
         return model.stream_function is not None
+
     if isinstance(model, WrapperModel):
         wraps_request = type(model).request is not WrapperModel.request
         wraps_stream = type(model).request_stream is not WrapperModel.request_stream
@@ -78,7 +80,9 @@ class _RecordedModel(WrapperModel):
         model_request_parameters: ModelRequestParameters,
         run_context: RunContext[Any] | None = None,
     ) -> AsyncIterator[StreamedResponse]:
-        """For the agent's event handlers, which thus get the same events in a replay."""
+        """Replays the recorded response as events, so the agent's event handlers get the same events in a
+        replay.
+        """
         response = await self._recorded(messages, model_settings, model_request_parameters, run_context)
         _, prepared = self.wrapped.prepare_request(model_settings, model_request_parameters)
         yield CompletedStreamedResponse(response, model_request_parameters=prepared, replay_events=True)
@@ -108,7 +112,8 @@ class _RecordedModel(WrapperModel):
             try:
                 if is_streamed:
                     async with self.wrapped.request_stream(messages, settings, parameters, context) as events:
-                        stream, phases = WatchedStream(events), Phases()
+                        stream = WatchedStream(events)
+                        phases = Phases()
                         async for event in events:
                             await view.write_event(event, phases)
                     response = stream.finished_response()
@@ -117,6 +122,7 @@ class _RecordedModel(WrapperModel):
             except (Exception, asyncio.CancelledError) as error:
                 await report(stream.response() if stream else None, error)
                 raise
+
             await report(response, None)
             invalidate_cut_call(response)
             shown = await view.write_from_model(response, tools, is_streamed)
@@ -127,12 +133,15 @@ class _RecordedModel(WrapperModel):
         if self._steps.is_of_older_library:
             recorded = {"response": recorded[0], "shown": True}
         response: ModelResponse = _RESPONSE.load(recorded["response"])
-        # The agent would tell the model that a tool is unknown although it has run, or run one that was withheld.
+
+        # If the tools have changed, the agent would tell the model that a tool which has run is unknown, or
+        # would run a tool that was not offered.
         if "tools" in recorded and (names := set(recorded["tools"]) ^ set(offered(response))):
             self._steps.diverge(
                 f"the model called the tool {min(names)!r} in an earlier attempt. The agent's tools have changed"
                 " since then, so the call cannot be replayed. Give the agent the same tools in every attempt"
             )
+
         if response.finish_reason == "length":
             # If the agent rejects this response, another try would only reach the same limit.
             self._steps.note_progress()

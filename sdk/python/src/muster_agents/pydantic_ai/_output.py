@@ -1,4 +1,6 @@
-"""Makes a step of a pydantic-ai agent's output function and validators, which may act and may vary."""
+"""Records a pydantic-ai agent's output function and validators as a step, because they may have effects and
+may vary.
+"""
 
 from contextlib import suppress
 from copy import copy
@@ -38,6 +40,7 @@ class RecordOutput(AbstractCapability[Any]):
     ) -> Any:
         if self.steps.is_of_older_library or not (output_context.has_function or self.view.has_validators):
             return await handler(output)
+
         declared = Declared(is_exact=True, classes={type(output).__name__: type(output)})
         changes = Changes(
             self.steps,
@@ -46,7 +49,7 @@ class RecordOutput(AbstractCapability[Any]):
             "return the changed data as part of the output",
         )
         has_run = False
-        # The output itself, unless this is a replay or the output was rejected.
+        # Contains the processed output, unless this is a replay or the output was rejected.
         values: list[Any] = []
 
         async def act() -> None:
@@ -54,15 +57,19 @@ class RecordOutput(AbstractCapability[Any]):
 
         async def process() -> StepResult:
             nonlocal has_run
-            has_run, usage, before = True, copy(ctx.usage), changes.digests()
+            has_run = True
+            usage = copy(ctx.usage)
+            before = changes.digests()
             recorded: StepResult = {}
+
             try:
                 result = await wrap_tool_call_result(act())
             except ToolRetryError as error:
                 recorded["feedback"] = _REQUEST.dump(ModelRequest([error.tool_retry]))
             else:
                 if values:
-                    # pydantic-ai allows any object as an output. One that cannot be kept is made again in a replay.
+                    # pydantic-ai allows any object as an output. One that cannot be stored is computed again
+                    # in a replay.
                     with suppress(Fatal):
                         recorded["value"] = encode_result("an output", values[0], declared)
                 else:
@@ -74,6 +81,7 @@ class RecordOutput(AbstractCapability[Any]):
         if recorded.keys().isdisjoint(("value", "feedback", "error")):
             self.steps.note_progress()
             return values[0] if values else await handler(output)
+
         if not has_run:
             changes.check_replay(recorded)
             ctx.usage.incr(USAGE.load(recorded["usage"]))

@@ -1,4 +1,8 @@
-"""What pydantic-ai asks of a durable engine for a whole run: lasting ids, refusals, and steps for capabilities."""
+"""The run-level duties of a pydantic-ai durable engine.
+
+It provides run ids that are the same in every replay, rejects unsupported capabilities, and records the
+durable operations of capabilities as steps.
+"""
 
 import json
 import uuid
@@ -28,7 +32,7 @@ from ._calls import Call
 from ._changes import Changes
 from ._steps import Codec, Steps
 
-# Parking cancels the handler, and with it what a capability runs in the background.
+# Parking cancels the handler, and with it anything that a capability runs in the background.
 _ENGINE = DurabilityEngineSpec(
     engine_name="Muster",
     durable_unit_noun="step",
@@ -46,7 +50,8 @@ class RecordRun(AbstractCapability[Any]):
 
     def __post_init__(self) -> None:
         self._scope = self.steps.task._attempt.scope()
-        counts, key = _runs.setdefault(self._scope, Counter()), (self._scope.generation, self.steps.identity)
+        counts = _runs.setdefault(self._scope, Counter())
+        key = (self._scope.generation, self.steps.identity)
         counts[key] += 1
         name = json.dumps([self.steps.task.id, self._scope.key, self.steps.identity, counts[key]])
         self._run_id = str(uuid.uuid5(uuid.NAMESPACE_OID, name))
@@ -76,7 +81,7 @@ class RecordRun(AbstractCapability[Any]):
             )
 
     def _refuse(self, what: str, reason: str) -> None:
-        # An older library has let this task begin, so it may end.
+        # A task that an older release has allowed to begin may also finish.
         if not self.steps.was_begun_by_older_library():
             raise UserError(f"Muster cannot run {what}: {reason}")
 
@@ -90,7 +95,7 @@ class RecordRun(AbstractCapability[Any]):
     ) -> Any:
         body = bind_declaration_body(operation, capability)
         if self.steps.task._attempt.scope() is not self._scope:
-            # The step around it has the result.
+            # The enclosing step records the result.
             return await body(*args, **kwargs)
         codec = Codec(operation.result_type)
 
@@ -102,7 +107,7 @@ class RecordRun(AbstractCapability[Any]):
 
         async def work(own: RunContext[Any]) -> str:
             positional, named = with_context(own)
-            # As text, since pydantic-ai would look for files in other JSON.
+            # The result is stored as text, because pydantic-ai would search other JSON for files.
             return json.dumps(codec.dump(await body(*positional, **named)))
 
         name = f"{capability.id} {operation.name}"
@@ -118,7 +123,8 @@ class RecordRun(AbstractCapability[Any]):
 
 def _operations_of(capability: AbstractCapability[Any]) -> dict[str, CapabilityMethodDeclaration]:
     declaring = operation_capability(capability)
-    # The one operation of that capability is for a handler with a token.
+    # The only operation of `HandleDeferredToolCalls` is for a handler that takes a token, which is rejected
+    # anyway.
     if isinstance(declaring, HandleDeferredToolCalls) or not _declares_durable_operations(type(declaring)):
         return {}
     return collect_capability_operations(declaring)
@@ -127,17 +133,19 @@ def _operations_of(capability: AbstractCapability[Any]) -> dict[str, CapabilityM
 def _refusals(
     capability: AbstractCapability[Any], operations: dict[str, CapabilityMethodDeclaration]
 ) -> Iterator[str]:
-    # Other engines rebuild a model for each request. A replay here needs only the recorded response.
-    if not isinstance(capability, ModelFromCredentials) and (
-        reason := capability.durable_unsupported_reason(_ENGINE)
-    ):
-        yield reason
+    # Other engines must rebuild a model for each request. Muster's replay only needs the recorded response.
+    if not isinstance(capability, ModelFromCredentials):
+        reason = capability.durable_unsupported_reason(_ENGINE)
+        if reason:
+            yield reason
+
     if isinstance(capability, HandleDeferredToolCalls) and capability._takes_token(capability.handler):
         yield (
             "the function passed to HandleDeferredToolCalls takes a token parameter, which Muster does "
             "not support. Remove that parameter. To wait for a person, call `task.approve` or "
             "`task.ask` instead"
         )
+
     if operations and not capability.id:
         yield "this Pydantic AI capability needs an `id`. Set one, so that Muster can use it in step names"
     for name, operation in operations.items():

@@ -1,4 +1,4 @@
-"""Passes a task's steering messages to a pydantic-ai agent."""
+"""Passes steering messages, which users send while a task is running, to a pydantic-ai agent."""
 
 from dataclasses import dataclass
 from typing import Any
@@ -19,7 +19,8 @@ class Steering(AbstractCapability[Any]):
         if isinstance(node, ModelRequestNode):
             attempt = self.steps.task._attempt
             if text := await self.steps.run(STEERING_STEP, lambda: take_steering(attempt)):
-                # A try that repeated an earlier request might end without reaching this message.
+                # Earlier requests must not be repeated, because such a try might end without reaching this
+                # message.
                 self.steps.note_progress()
                 ctx.enqueue(text)
         return node

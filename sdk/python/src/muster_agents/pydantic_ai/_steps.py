@@ -1,4 +1,4 @@
-"""The steps of one run of a pydantic-ai agent, and which of them the next try repeats."""
+"""Runs the steps of one pydantic-ai run, and decides which model requests the next try repeats."""
 
 import json
 from collections.abc import Awaitable, Callable
@@ -17,7 +17,7 @@ from .._worker.task import Task
 
 
 class StepResult(TypedDict, total=False):
-    """What a run's steps record. The fields of type `Any` come from a `Codec`."""
+    """The result that a step records. The fields of type `Any` are encoded by a `Codec`."""
 
     shown: bool
     usage: Any
@@ -34,16 +34,16 @@ class StepResult(TypedDict, total=False):
 
 
 class Codec:
-    """Turns one of pydantic-ai's types into JSON, and back."""
+    """Converts one of pydantic-ai's types to and from JSON."""
 
     def __init__(self, kind: Any) -> None:
         config = ConfigDict(ser_json_bytes="base64", val_json_bytes="base64", defer_build=True)
-        # In a list, since an adapter takes no settings for a dataclass itself.
+        # The type is wrapped in a list, because an adapter accepts no config for a dataclass itself.
         self._adapter: TypeAdapter[list[Any]] = TypeAdapter(list[kind], config=config)
 
     def dump(self, value: Any) -> Any:
         try:
-            # A model gets a tool's result under its aliases.
+            # Aliases are used, because that is how the model receives a tool's result.
             return json.loads(self._adapter.dump_json([value], by_alias=True))[0]
         except PydanticSerializationError as error:
             raise Fatal(f"a result must be JSON: {error}") from None
@@ -58,13 +58,14 @@ USAGE = Codec(RunUsage)
 
 class Steps:
     def __init__(self, task: Task, identity: list[object]) -> None:
-        """`identity` tells the run from others that are under way at once."""
+        """`identity` distinguishes the run from others that are in progress at the same time."""
         self.task = task
-        # Whether the last response was recorded by a library that made no steps of output functions.
+        # Whether the last response was recorded by an older release, which did not record output functions.
         self.is_of_older_library = False
         self.identity = digest_of_arguments((identity,), {})
         self._requests = 0
-        # From the first response on after which no tool has finished and nobody was asked.
+        # The steps that are safe to repeat. They start at the first model response after which no tool has
+        # finished and nobody was asked.
         self._repeatable: list[Scope] = []
         self._errors: list[Exception] = []
 
@@ -81,6 +82,7 @@ class Steps:
         except Exception as error:
             self._errors.append(error)
             raise
+
         replay = self.task._attempt.replay
         scope = replay.failures.last_ended
         if not scope or replay.records.inside(scope.key):
@@ -100,13 +102,16 @@ class Steps:
         return any(it.get("name") == "model" and "digest" not in it for it in records)
 
     def note_progress(self) -> None:
-        """Something has happened that would happen again if the model were asked again for its responses so far."""
+        """Marks the earlier steps as not repeatable, because asking the model again would repeat an effect."""
         self._repeatable.clear()
 
     def reject_responses(self, error: Exception) -> None:
-        """The agent has given up on the model's responses, and a replay of those would end in the same way."""
+        """Handles the agent giving up on the model's responses, which a replay would only reproduce.
+
+        The next try repeats the repeatable steps. If there are none, the error is fatal.
+        """
         if error in self._errors:
-            # The step that has raised it runs again anyway.
+            # The step that raised the error runs again anyway.
             return
         if not self._repeatable:
             make_fatal(error)

@@ -11,7 +11,7 @@ from pydantic_ai.models import StreamedResponse
 from .._frameworks.provider_errors import NO_FINISH_REASON
 from .._frameworks.response_parts import CUT_ARGUMENTS
 
-# Their APIs end each response with a finish reason. Test models and an application's own classes may have none.
+# These providers end each response with a finish reason. Test models and custom classes may send none.
 _PROVIDERS = re.compile(
     r"pydantic_ai\.models\.(anthropic|bedrock|cohere|google|groq|huggingface|mistral|openai|xai)\b"
 )
@@ -20,7 +20,7 @@ _PROVIDERS = re.compile(
 class WatchedStream:
     def __init__(self, events: StreamedResponse) -> None:
         self.events = events
-        # Some servers of OpenAI's protocol bill reasoning tokens that only this total includes.
+        # Some OpenAI-compatible servers bill reasoning tokens that only this total includes.
         self.total_tokens: int | None = None
         self._usage: RequestUsage | None = None
         self._repeats_totals = False
@@ -32,11 +32,12 @@ class WatchedStream:
     def _note(self, chunk: Any, usage: RequestUsage) -> RequestUsage:
         if stated := getattr(chunk, "usage", None):
             self._repeats_totals = bool(self._usage and self._usage.input_tokens == usage.input_tokens > 0)
-            self._usage, self.total_tokens = deepcopy(usage), getattr(stated, "total_tokens", None)
+            self._usage = deepcopy(usage)
+            self.total_tokens = getattr(stated, "total_tokens", None)
         return usage
 
     def response(self) -> ModelResponse:
-        """The response so far."""
+        """Returns the response so far."""
         response = self.events.get()
         # Some servers repeat the running totals in each chunk, which pydantic-ai would add up.
         if self._usage and self._repeats_totals:
@@ -53,6 +54,7 @@ class WatchedStream:
             )
         else:
             has_reason = bool(response.finish_reason) or response.state == "suspended"
+
         if classes and not has_reason and "finish_reason" not in (response.provider_details or {}):
             raise ModelConnectionError(self.events.model_name, NO_FINISH_REASON, phase="read")
         return response

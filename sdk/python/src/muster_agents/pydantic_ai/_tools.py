@@ -1,4 +1,4 @@
-"""Makes a step of each call to a pydantic-ai tool or its `args_validator`, and a question of each approval."""
+"""Records each call of a pydantic-ai tool or its `args_validator` as a step, and each approval as a question."""
 
 from dataclasses import dataclass, replace
 from functools import partial
@@ -42,14 +42,15 @@ class RecordTools(AbstractCapability[Any]):
     approver: Respondent
 
     def get_ordering(self) -> CapabilityOrdering:
-        # Hooks then run in a replay too, and so rebuild their state. The agent's own handlers of approvals come first.
+        # Hooks then run in a replay too, which rebuilds their state. The agent's own approval handlers also
+        # come first.
         return CapabilityOrdering(position="innermost")
 
     def get_wrapper_toolset(self, toolset: AbstractToolset[Any]) -> AbstractToolset[Any]:
         return _RecordedToolset(toolset, self.steps, self.view, set())
 
     async def before_node_run(self, ctx: RunContext[Any], *, node: Any) -> Any:
-        # A node that comes with results has the response of an earlier run.
+        # A node that already has results belongs to the response of an earlier run.
         if isinstance(node, CallToolsNode) and node.tool_call_results is None:
             await self.view.show_response(node.model_response, list(ctx.tools.values()))
         return node
@@ -85,7 +86,7 @@ class RecordTools(AbstractCapability[Any]):
 class _RecordedToolset(WrapperToolset[Any]):
     steps: Steps
     view: View
-    # The run's steps, as pydantic-ai counts them, in which a tool with `durable=False` may have changed `deps`.
+    # The values of pydantic-ai's `run_step` in which a tool with `durable=False` may have changed `deps`.
     with_plain_calls: set[int]
 
     async def get_tools(self, ctx: RunContext[Any]) -> dict[str, ToolsetTool[Any]]:
@@ -96,7 +97,9 @@ class _RecordedToolset(WrapperToolset[Any]):
         return tools
 
     async def _validate(self, tool: ToolsetTool[Any], ctx: RunContext[Any], /, **arguments: Any) -> None:
-        """A validator may look at what the tool changes, and would then refuse in a replay a call that was made."""
+        """Records the validator, which may read what the tool changes and would then reject the call in a
+        replay.
+        """
         changes = Changes(self.steps, ctx, f"the `args_validator` of {tool.tool_def.name!r}", _ADVICE)
         await Call(changes, partial(run_args_validator, tool, arguments)).run(f"validate {ctx.tool_call_id}")
 
@@ -106,6 +109,7 @@ class _RecordedToolset(WrapperToolset[Any]):
         if tool.tool_def.durable is False:
             self.with_plain_calls.add(ctx.run_step)
             return await self.wrapped.call_tool(name, tool_args, ctx, tool)
+
         id = str(ctx.tool_call_id)
         changes = Changes(self.steps, ctx, f"the tool {name!r}", _ADVICE)
         call = Call(changes, lambda own: self.wrapped.call_tool(name, tool_args, own, tool))
@@ -143,7 +147,9 @@ def _value_or_error(result: CallToolResult) -> Any:
 
 
 def _outcome_of(value: Any) -> Object:
-    """The fields of a `tool_result` part. It is empty while the call is open, or if a hook may handle the error."""
+    """Returns the fields of a `tool_result` part, or none if the call is still open or a hook may handle the
+    error.
+    """
     if isinstance(value, ApprovalRequired | CallDeferred | ValidationError):
         return {}
     if isinstance(value, Exception):

@@ -1,4 +1,6 @@
-"""Counts the requests of pydantic-ai's models, and those of delegates that run without steps."""
+"""Counts the requests of pydantic-ai's models, and of delegates, which are agents that a tool runs without
+steps.
+"""
 
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, contextmanager
@@ -24,7 +26,7 @@ from .._shared.values import Object
 
 @dataclass
 class _Delegated:
-    """A tool's `ctx.usage`, and how much of that is counted already."""
+    """A tool's `ctx.usage`, and how much of it has already been counted."""
 
     usage: RunUsage
     counted: RunUsage
@@ -50,18 +52,25 @@ def _usage_of(stated: RequestUsage | RunUsage | None, total: int | None = None) 
 async def report_request(
     model: Model, response: ModelResponse | None, total_tokens: int | None, error: BaseException | None
 ) -> None:
-    """After an error, `response` is what has come of it. A `FallbackModel` has acquired only its first request."""
-    meter, name = current_meter.get(), model.model_name
+    """Reports the usage of a request, including the failed attempts of a `FallbackModel`.
+
+    After an error, `response` is the partial response. Only the first attempt has been counted as a request
+    so far.
+    """
+    meter = current_meter.get()
+    name = model.model_name
     if response:
         failed = response.failed_attempts or []
     elif isinstance(error, FallbackExceptionGroup):
         failed = list(error.attempts)
     else:
         failed = carried_attempts(error) if error else []
+
     is_exhausted = not response and isinstance(error, FallbackExceptionGroup)
     for number, attempt in enumerate(failed, 1):
         has_successor = number < len(failed) or not is_exhausted
         await meter.report(attempt.model_name, _usage_of(attempt.usage), requests=int(has_successor))
+
     if response:
         usage = _usage_of(response.usage, total_tokens)
         if not usage and not error:
@@ -71,7 +80,7 @@ async def report_request(
 
 @asynccontextmanager
 async def counting_delegates(usage: RunUsage) -> AsyncIterator[None]:
-    """Around a function that may pass `usage` to `agent.run`."""
+    """Counts the usage of delegates. Use it around a function that may pass `usage` to `agent.run`."""
     delegated = _Delegated(usage, copy(usage))
     token = _delegated.set(delegated)
     try:
@@ -84,12 +93,15 @@ async def counting_delegates(usage: RunUsage) -> AsyncIterator[None]:
 
 @contextmanager
 def counted_by_steps(options: Object) -> Iterator[Object]:
-    """Gives the options for a run that counts its own requests, which the tool around it must not count again."""
+    """Yields the options for a run that counts its own requests, so that the enclosing tool does not count
+    them too.
+    """
     delegated = _delegated.get()
     if not delegated or options.get("usage") is not delegated.usage:
         yield options
         return
-    before, own = copy(delegated.usage), copy(delegated.usage)
+    before = copy(delegated.usage)
+    own = copy(delegated.usage)
     try:
         yield {**options, "usage": own}
     finally:

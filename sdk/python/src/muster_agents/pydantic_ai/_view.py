@@ -1,4 +1,8 @@
-"""What a task's readers see of a pydantic-ai run. Nothing is written that the agent may still reject or change."""
+"""Writes the text, tool calls and results of a pydantic-ai run to the task's stream.
+
+To *show* something is to write it to that stream. Anything that the agent may still reject or change is
+*withheld* until it is certain.
+"""
 
 from collections.abc import Iterable, Sequence
 from types import UnionType
@@ -40,28 +44,31 @@ _OUTPUT_HOOKS = (
     "after_run",
 )
 _RESULT_HOOKS = ("after_tool_execute", "wrap_tool_execute", "get_wrapper_toolset")
-# With these, pydantic-ai's own capabilities change no text and no result.
+# pydantic-ai's built-in capabilities never change a text or a result in these hooks.
 _HARMLESS_IF_BUILT_IN = ("wrap_run", "get_wrapper_toolset")
 _REDACTED = "[Not shown]"
 
 
 class View:
     def __init__(self, steps: Steps, agent: Agent[Any, Any], output_type: Any, is_private: bool) -> None:
-        """Of a private run, readers see only the tool calls, which they may have to approve."""
+        """For a private run, readers see only the tool calls, because they may have to approve them."""
         self._steps = steps
         self._task = steps.task
         self._is_private = is_private
         self._takes_any_text = _takes_any_text(output_type or agent.output_type)
         while hasattr(agent, "wrapped"):
             agent = agent.wrapped
+
         self.has_validators = bool(agent._output_validators)
-        self._may_change_response = self._may_change_output = self._may_change_results = False
+        self._may_change_response = False
+        self._may_change_output = False
+        self._may_change_results = False
         # Whether the step of the last request has written its response.
         self.is_response_shown = False
         # The text of the last response, if the agent has yet to accept it.
         self._withheld_text = ""
         self._withheld_parts: list[WorkerPart] = []
-        # The calls that are shown without a result, and whether readers may see that.
+        # The shown calls that have no result yet, each with whether readers may see its result.
         self._open_calls: dict[str, bool] = {}
 
     def look_at_hooks(self, root: AbstractCapability[Any] | None) -> None:
@@ -73,7 +80,7 @@ class View:
     def _streams_text(self) -> bool:
         return self._takes_any_text and not (self._may_change_response or self._may_change_output)
 
-    # Within the step of a request or of a tool
+    # These methods run inside the step of a request or of a tool.
 
     async def write_event(self, event: ai.ModelResponseStreamEvent, phases: Phases) -> None:
         if isinstance(event, ai.PartStartEvent | ai.PartDeltaEvent):
@@ -83,22 +90,23 @@ class View:
     async def write_from_model(
         self, response: ai.ModelResponse, tools: Sequence[ToolDefinition], is_streamed: bool
     ) -> bool:
-        """Writes the rest of a response, if that is safe already. Returns whether it is."""
-        for index, part in enumerate(() if is_streamed else response.parts):
-            await self._write_piece(part, index, Phases())
+        """Writes the rest of a response, unless it may still change. Returns whether it was written."""
+        if not is_streamed:
+            for index, part in enumerate(response.parts):
+                await self._write_piece(part, index, Phases())
         if self._may_change_response or not (self._streams_text or response.tool_calls):
             return False
         await self._write_response(response, tools, with_text=not self._streams_text)
         return True
 
     async def write_from_tool(self, id: str, outcome: Object) -> bool:
-        """Writes a call's `output` or `error`, if that is safe already. Returns whether it is."""
+        """Writes a call's `output` or `error`, unless it may still change. Returns whether it was written."""
         if self._may_change_results or id not in self._open_calls:
             return False
         await self._write_result(id, outcome)
         return True
 
-    # After such a step, and so in a replay too
+    # These methods run after such a step, and therefore in a replay too.
 
     def note_calls(self, response: ai.ModelResponse, tools: Sequence[ToolDefinition]) -> None:
         self._open_calls |= {call.tool_call_id: is_public for call, is_public in _visible(response, tools)}
@@ -106,11 +114,12 @@ class View:
     def note_result(self, id: str) -> None:
         self._open_calls.pop(id, None)
 
-    # In steps of their own, since agents may run in parallel
+    # These methods write in their own steps, because agents may run in parallel.
 
     async def show_response(self, response: ai.ModelResponse, tools: Sequence[ToolDefinition]) -> None:
-        """Once the hooks have passed a response, or have made it themselves."""
-        is_shown, self.is_response_shown = self.is_response_shown, False
+        """Shows a response after the hooks have accepted or replaced it."""
+        is_shown = self.is_response_shown
+        self.is_response_shown = False
         self._withheld_text = "" if is_shown or response.tool_calls else _text_of(response)
         self._withheld_parts = [] if is_shown or response.tool_calls else _parts_after_text(response)
         if response.tool_calls and not is_shown:
@@ -118,7 +127,7 @@ class View:
             self.note_calls(response, tools)
 
     async def show_call(self, call: ai.ToolCallPart) -> None:
-        """An approval needs its call, even if the tool is private."""
+        """Shows a call that needs approval, even if its tool is private."""
         if call.tool_call_id not in self._open_calls:
             await self._steps.run("calls", lambda: self._write_call(call))
             self._open_calls[call.tool_call_id] = False
@@ -128,7 +137,7 @@ class View:
         self.note_result(id)
 
     async def show_results(self, results: Iterable[ai.ToolReturnPart]) -> None:
-        """Those that no tool's step has written, as of a call with wrong arguments."""
+        """Shows the results that no tool's step has written, such as that of a call with invalid arguments."""
 
         async def write() -> None:
             for result in missing:
@@ -193,11 +202,11 @@ def _text_of(response: ai.ModelResponse) -> str:
 
 
 def _parts_after_text(response: ai.ModelResponse) -> list[WorkerPart]:
-    """The citations, the generated files, and why an answer ended early."""
+    """Returns the parts for citations, generated files, and the reason why an answer was truncated."""
     parts = []
-    for citation in (
-        it for part in response.parts if isinstance(part, ai.TextPart) for it in part.citations or ()
-    ):
+    texts = [part for part in response.parts if isinstance(part, ai.TextPart)]
+    citations = [citation for text in texts for citation in text.citations or ()]
+    for citation in citations:
         span = getattr(citation.anchor, "start", None), getattr(citation.anchor, "end", None)
         for source in citation.sources:
             url, title, id = (getattr(source, name, None) for name in ("url", "title", "document_id"))
@@ -209,7 +218,7 @@ def _parts_after_text(response: ai.ModelResponse) -> list[WorkerPart]:
 def _visible(
     response: ai.ModelResponse, tools: Sequence[ToolDefinition]
 ) -> list[tuple[ai.ToolCallPart, bool]]:
-    """The calls that readers may see, each with whether they may see its result."""
+    """Returns the calls that readers may see, each with whether they may also see its result."""
     hidden = {tool.name for tool in tools if tool.kind == "output" or tool.ui_visibility == "private"}
     redacted = {tool.name for tool in tools if tool.ui_visibility == "redacted"}
     return [

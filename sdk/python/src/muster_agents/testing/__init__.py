@@ -55,7 +55,7 @@ Pass a list of answers in order, or a function that receives a question and retu
 """
 
 _POLL_SECONDS = 0.01
-# The parts that Muster writes itself.
+# The types of the parts that Muster writes itself.
 _SERVERS_PARTS = ("step", "wait", "answer", "task")
 
 
@@ -83,7 +83,9 @@ class Outcome(Generic[Output]):
 
 
 class _Parked(NamedTuple):
-    # What each open task waits for, by its id.
+    """The state of the open tasks once all of them are parked."""
+
+    # What each open task waits for, by task id.
     waits: dict[str, list[str]]
     first_wake_ms: float
 
@@ -107,30 +109,33 @@ class TestServer:
     before they raise an error.
     """
 
-    # Keeps pytest from taking this class for a test.
+    # This keeps pytest from collecting the class as a test.
     __test__ = False
 
     def __init__(self, *settings: str, timeout: Duration = 30) -> None:
         command = [_find_binary(), "dev"]
-        # The flag would win against the setting.
+        # The flag would override the setting.
         if not any(setting.startswith("http.listen=") for setting in settings):
             command += ["--listen", "127.0.0.1:0"]
         command += [f"--set={setting}" for setting in ("drills.enabled=true", *settings)]
+
         self._timeout = milliseconds(timeout) / 1000
         self._controls = Controls()
         self._serving: list[tuple[Worker, Future[None]]] = []
         self._closers: list[Callable[[], object]] = []
         self._folder = Path(tempfile.mkdtemp(prefix="muster-test-"))
-        # A developer's own store and keys must stay out.
+        # The developer's own store and keys must not reach the test node.
         env = {name: value for name, value in os.environ.items() if not name.startswith("MUSTER_")}
         with (self._folder / "log").open("wb") as log:
             self._node = subprocess.Popen(command, cwd=self._folder, env=env, stdout=log, stderr=log)
+
         atexit.register(self.close)
         try:
             self._until(lambda: "Console:" in self._log(), lambda: f"the node to start: {self._log()}")
         except BaseException:
             self.close()
             raise
+
         # An older server creates no signing key.
         self._keys = {"MUSTER_SIGNING_KEY": secrets.token_hex(32), **read_env_file(self._folder / ".env")}
         self.url: str = self._keys["MUSTER_URL"]
@@ -176,9 +181,8 @@ class TestServer:
 
         Omit `agent` to get the balance of the default worker agent.
         """
-        return (agent.client if agent else self._market.client(self._keys["MUSTER_KEY"])).balance()[
-            "available"
-        ]
+        client = agent.client if agent else self._market.client(self._keys["MUSTER_KEY"])
+        return client.balance()["available"]
 
     def team(self, name: str, *agents: TestAgent) -> Team:
         """Creates a team that consists of the default worker agent and the given agents."""
@@ -252,6 +256,7 @@ class TestServer:
                 raise AssertionError(
                     f"the task waits for {waits}, but nothing in this test can end that wait"
                 )
+
         result = task.result(self._timeout)
         parts = block_on(_loop(), self.client._client._api.turn(task.id))["parts"]
         written = [part for part in parts if part["type"] not in _SERVERS_PARTS]
@@ -294,6 +299,7 @@ class TestServer:
         ledger = self._market.ledger()
         expected = self.run(target, input, answers=answers, **options)
         expected_changes = self._changes_since(ledger, "without a crash")
+
         for number in itertools.count(1):
             self._market.undo(expected_changes)
             if conversation is not None:
@@ -305,11 +311,14 @@ class TestServer:
                 raise AssertionError(f"{self._controls.describe_run()}, the task failed: {error}") from error
             finally:
                 self._controls.countdown = 0
-            if (before := _comparable(expected)) != (after := _comparable(outcome)):
-                raise AssertionError(f"{self._controls.describe_run()}, {before} became {after}")
-            if (
-                changes := self._changes_since(ledger, run := self._controls.describe_run())
-            ) != expected_changes:
+
+            run = self._controls.describe_run()
+            before = _comparable(expected)
+            after = _comparable(outcome)
+            if before != after:
+                raise AssertionError(f"{run}, {before} became {after}")
+            changes = self._changes_since(ledger, run)
+            if changes != expected_changes:
                 raise AssertionError(
                     f"{run}, money moved differently than in the run without a crash. Expected balance changes: "
                     f"{expected_changes}. Actual: {changes}"
@@ -338,7 +347,7 @@ class TestServer:
         check = Check(list(worker._handlers.values()), added or {}, self._timeout)
         key = (agent.env if agent else self._keys)["MUSTER_KEY"]
         checking = check.run([ReadOnlyApi(self.url, key, "MUSTER_KEY")])
-        # In a thread, since the test may have an event loop.
+        # The check runs in a thread, because the test may already have a running event loop.
         with ThreadPoolExecutor(1) as thread:
             return thread.submit(asyncio.run, checking).result()
 
@@ -369,15 +378,17 @@ class TestServer:
         if not schedule["next_times"]:
             fault = "is paused" if schedule["paused"] else "has no future run"
             raise AssertionError(f"the schedule {name!r} {fault}")
+
         due_at = schedule["next_times"][0]
         self._skip_until(ms_of(due_at), parked)
-        # Not the newest run, since a short interval may have come again.
+        # The newest run may be a later one, because a schedule with a short interval may have run again.
         runs = [run for run in self.client.get_schedule(name, user=user)["runs"] if run["due_at"] == due_at]
         if not runs:
             raise AssertionError(
                 f"the test expected the schedule {name!r} to run at {due_at}, but found no such run. The "
                 "schedule was probably changed before that time"
             )
+
         if not runs[0]["task_id"]:
             raise AssertionError(
                 f"the schedule created no task, because the run of {name!r} was {runs[0]['outcome']}: "
@@ -433,7 +444,7 @@ class TestServer:
         def has_settled() -> bool:
             nonlocal tasks, wakes_ms, news_ms
             claims = len(self._controls.claims)
-            # Asking the node while a handler runs would only slow that down.
+            # Polling the node while a handler runs would only slow the handler down.
             running: list[TaskSummary] = [
                 attempt.task for worker, _ in self._serving for attempt in worker._attempts()
             ]
@@ -442,11 +453,12 @@ class TestServer:
                     {**task, "status": "in_progress", "waiting": False, "waiting_for": []} for task in running
                 ]
                 return False
+
             wakes_ms = self._controls.wakes_ms.copy()
             tasks = block_on(_loop(), self._operator.items("/api/v1/admin/tasks", status="open"))
             if busy() or (news_ms := self._next_news_ms(tasks)) <= now_ms():
                 return False
-            # The list is stale if a worker has taken or parked a task meanwhile.
+            # The list is stale if a worker has claimed or parked a task in the meantime.
             return not busy() and claims == len(self._controls.claims) and wakes_ms == self._controls.wakes_ms
 
         self._until(has_settled, lambda: ", ".join(map(_describe, busy())) or "a negotiation or a vote")
@@ -454,7 +466,7 @@ class TestServer:
         return _Parked({task["id"]: task["waiting_for"] for task in tasks}, min(first_wake_ms, news_ms))
 
     def _next_news_ms(self, tasks: list[TaskRow]) -> float:
-        """When the server next wakes one of these tasks for a negotiation or a vote."""
+        """Returns when the server next wakes one of these tasks for a negotiation or a vote."""
         times = [
             self._market.next_news_ms(self._controls.worker_keys[task["id"]], name.removeprefix(DEAL_PREFIX))
             for task in tasks
@@ -465,7 +477,7 @@ class TestServer:
 
     def _send_event(self, root: TaskHandle, parked: _Parked, events: dict[str, list[Any]]) -> bool:
         """Sends one event that a task of this run waits for. Returns whether there was one."""
-        # Ids begin with their time, so an older task belongs to an earlier run.
+        # Ids begin with a timestamp, so a task with a smaller id belongs to an earlier run.
         for id in sorted(id for id in parked.waits if id >= root.id):
             for name in self._controls.awaited_events.get(id, ()):
                 if events.get(name):
@@ -475,7 +487,7 @@ class TestServer:
         return False
 
     def _schedules(self) -> list[Object]:
-        """Those of all clients and end users."""
+        """Returns the schedules of all clients and end users."""
         try:
             return block_on(_loop(), self._operator.items("/api/v1/admin/schedules"))
         except NotFound:
@@ -503,7 +515,9 @@ def _describe(task: TaskRow) -> str:
 
 
 def _comparable(outcome: Outcome) -> Outcome:
-    """Without what differs from task to task: the parts' places and ids, and where a step has divided a text."""
+    """Removes what differs between tasks: the sequence numbers and ids of parts, and where steps have split a
+    text.
+    """
     parts: list[Any] = []
     parents: dict[str, int] = {}
     for part in outcome.parts:

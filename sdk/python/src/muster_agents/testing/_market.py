@@ -1,4 +1,4 @@
-"""The test kit's agents, their money, and the negotiations and votes that their tasks wait for."""
+"""Manages the test kit's agents and balances, and the negotiations and votes that their tasks wait for."""
 
 import secrets
 import uuid
@@ -18,7 +18,7 @@ from .._shared.values import Object, ms_of
 class TestAgent:
     """An agent in a separate account, created by `TestServer.agent`."""
 
-    # Keeps pytest from taking this class for a test.
+    # This keeps pytest from collecting the class as a test.
     __test__ = False
 
     id: str
@@ -46,8 +46,11 @@ class Ledger(NamedTuple):
 
     def since(self, before: "Ledger") -> "Ledger":
         accounts = sorted({*self.available, *before.available})
-        changes = {it: self.available.get(it, 0) - before.available.get(it, 0) for it in accounts}
-        return Ledger({it: change for it, change in changes.items() if change}, self.escrow - before.escrow)
+        changes = {}
+        for account in accounts:
+            if change := self.available.get(account, 0) - before.available.get(account, 0):
+                changes[account] = change
+        return Ledger(changes, self.escrow - before.escrow)
 
     def __str__(self) -> str:
         changes = (
@@ -65,7 +68,7 @@ class Market:
     def __init__(self, operator: Api) -> None:
         self._operator = operator
         self._names: set[str] = set()
-        # By their keys.
+        # The clients by API key.
         self._clients: dict[str, Client] = {}
 
     def client(self, key: str) -> Client:
@@ -81,7 +84,7 @@ class Market:
         return str(_request(self._api(key), "GET", "/api/v1/agents/me")["id"])
 
     def open_to_everybody(self, key: str) -> None:
-        """`muster dev` hides its agents from other owners, and only their own owner may change that."""
+        """Makes an agent visible to all. `muster dev` hides its agents, and only their owner may change that."""
         agent = _request(self._api(key), "GET", "/api/v1/agents/me")
         audiences = {"visible_to": "everybody", "takes_work_from": "everybody"}
         if not audiences.items() <= agent.items():
@@ -90,6 +93,7 @@ class Market:
     def add_agent(self, name: str, did: str | None) -> TestAgent:
         if name in self._names:
             raise ValueError(f"there is already an agent named {name!r}")
+
         self._names.add(name)
         owner = _request(self._operator, "POST", "/api/v1/admin/users", {"name": name})
         did = did or f"did:test:{uuid.uuid4()}"
@@ -105,7 +109,7 @@ class Market:
         return TestAgent(created["agent"]["id"], did, self.client(key), env)
 
     def credit(self, id: str, micros: int, kind: str = "agent") -> None:
-        """A negative amount is debited."""
+        """Adds an amount to a balance. A negative amount is debited."""
         if micros:
             body = {f"{kind}_id": id, "amount": format_amount(abs(micros)), "reference": uuid.uuid4().hex}
             _request(
@@ -124,7 +128,9 @@ class Market:
             self.credit(account.id, -change, account.kind)
 
     def next_news_ms(self, key: str, deal: str) -> int:
-        """When the opener of a negotiation or a vote gets an event if nobody acts. It is 0 if one is on its way."""
+        """Returns when the opener of a negotiation or a vote gets an event if nobody acts, or 0 if one is
+        imminent.
+        """
         api = self._api(key)
         try:
             negotiation = _request(api, "GET", path_of("negotiations", deal))

@@ -1,4 +1,4 @@
-"""The worker of the test kit. It parks every wait at once, has stand-ins for steps, and crashes on request."""
+"""The test kit's worker. It parks every waiting task at once, can mock steps, and can simulate a crash."""
 
 import asyncio
 from collections.abc import Callable, Mapping
@@ -22,26 +22,26 @@ StandIns = Mapping[str, Callable[..., Any]]
 
 
 class Controls:
-    """What a test and its workers share."""
+    """The state that a test and its workers share."""
 
     def __init__(self) -> None:
-        # The worker crashes at the commit that brings this to 0.
+        # The worker crashes at the commit that reduces this counter to 0.
         self.countdown = 0
         self.crashed_at = ""
-        # When the tasks wake that are parked for a time or a retry, by their ids.
+        # For each task that is parked until a time or a retry, when it wakes.
         self.wakes_ms: dict[str, int] = {}
-        # The names of the events that the parked tasks wait for, by their ids.
+        # For each parked task, the names of the events that it waits for.
         self.awaited_events: dict[str, list[str]] = {}
-        # The task of each claim so far, and the key of the worker that last had each task.
+        # The task id of each claim so far, and the API key of the worker that last claimed each task.
         self.claims: list[str] = []
         self.worker_keys: dict[str, str] = {}
-        # Each worker has a thread of its own.
+        # The lock is needed because each worker has its own thread.
         self._counting = Lock()
-        # When questions time out, by their tasks' and their own ids.
+        # When each question times out, by task id and question id.
         self._timeouts_ms: dict[tuple[str, str], int] = {}
 
     def note_times(self, payload: Frame) -> None:
-        """Learns from a worker's request when its task goes on by itself, and for which events."""
+        """Reads from a worker's request when its task will wake by itself, and which events it waits for."""
         task = payload["task_id"]
         self.awaited_events[task] = list(payload.get("events") or ())
         if expires_ms := payload.get("expires_ms"):
@@ -55,7 +55,8 @@ class Controls:
             self.wakes_ms[task] = first
 
     def crash_at(self, number: int) -> None:
-        self.countdown, self.crashed_at = number, ""
+        self.countdown = number
+        self.crashed_at = ""
 
     def count_commit(self) -> bool:
         """Returns whether this is the commit to crash at."""
@@ -68,7 +69,9 @@ class Controls:
         return f"after a crash at {self.crashed_at}" if self.crashed_at else "in another run without a crash"
 
     def is_parked(self, task: TaskRow) -> bool:
-        """Whether a task of the operator's list goes on only after an answer, or once time has passed."""
+        """Returns whether a task in the operator's list can only continue after an answer, or once time has
+        passed.
+        """
         wake_ms = self.wakes_ms.get(task["id"])
         waits = bool(task["waiting_for"]) if wake_ms is None else wake_ms > now_ms()
         if self.awaited_events.get(task["id"]) and "event" not in task["waiting_for"]:
@@ -85,7 +88,7 @@ class TestWorker(Worker):
         self._steps = steps
 
     def _settings(self) -> Settings:
-        """The developer's environment must not give it a probe or a drain time."""
+        """Ignores the developer's environment, which must not add a health probe or a drain time."""
         return Settings(self._name or f"test-{id(self):x}", drain_seconds=0)
 
     def take_handlers(self, worker: Worker, stand_ins: Mapping[str, Handler]) -> None:
@@ -98,14 +101,15 @@ class TestWorker(Worker):
         self._handlers = {**worker._handlers, **self._handlers}
 
     def start(self) -> Future[None]:
-        """Serves in a thread of its own, so that a test needs no asyncio."""
+        """Runs the worker in its own thread, so that a test needs no asyncio."""
         serving: Future[None] = Future()
         Thread(target=run_into, args=(serving, lambda: run_in_reused_loop(self.serve())), daemon=True).start()
         return serving
 
     def _consumer(self, context: WorkerContext, served: Registration, slots: int) -> Consumer:
         consumer = _TestConsumer(replace(context, chunk_interval=lambda: 0), served, slots)
-        consumer.controls, consumer.steps = self._controls, self._steps
+        consumer.controls = self._controls
+        consumer.steps = self._steps
         return consumer
 
 
@@ -124,12 +128,12 @@ class _TestConsumer(Consumer):
         await super().send(action, payload)
 
     async def _crash(self, payload: Frame) -> None:
-        """Loses the commit and the attempt. The release stands for the end of a dead worker's claim."""
+        """Drops the commit and ends the attempt. The release simulates the expiry of a dead worker's claim."""
         attempt = self._by_task[payload["task_id"]]
         records = [record for record in payload.get("records", []) if record["kind"] != "handler"]
         place = f"the {records[-1]['kind']} {records[-1]['name']!r}" if records else "the end"
         self.controls.crashed_at = f"{place} of {attempt.task['capability']!r}"
-        # The attempt cancels its own tasks as it ends.
+        # The request runs in a separate asyncio task, because ending the attempt cancels the caller.
         releasing = asyncio.create_task(super().send("release", {**attempt.claim, **FrameFields(delay_ms=0)}))
         attempt.end("lost", is_lost=True)
         await asyncio.shield(releasing)
