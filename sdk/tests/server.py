@@ -1,4 +1,4 @@
-"""A model of what the server keeps of one task."""
+"""A model of what the server stores for one task."""
 
 import json
 
@@ -17,10 +17,10 @@ def operation_of(name, digest="?", former_name=None):
     return Operation(name, "step", name.removeprefix("step:"), digest, "step", former_name)
 
 
-def begin(replay, parent, operation, is_anchored=True):
-    """Begins an operation that does not wait for its namesakes."""
-    scope = replay.enter(parent, operation, is_anchored)
-    assert replay.recognise(scope, has_waited=True)
+def begin(replay, parent, operation, has_fixed_start=True):
+    """Begins an operation without waiting for others with the same name."""
+    scope = replay.enter(parent, operation, has_fixed_start)
+    assert replay.assign_key(scope, has_waited=True)
     return scope
 
 
@@ -34,16 +34,16 @@ def complete(replay, scope, result):
 class Server:
     def __init__(self):
         self.checkpoint = None
-        # By their numbers.
+        # The step records, by number.
         self.records = {}
-        # By a log line's id: its message, and how often it has come.
+        # For each log line's id, its message and how often it was received.
         self.lines = {}
         self.text = ""
         self._final_chars = 0
         self._attempt = 0
 
     def claim(self):
-        """A new attempt takes back the output that is not final."""
+        """A new attempt discards the output that is not permanent."""
         self.text = self.text[: self._final_chars]
         self._attempt += 1
         records = [self.records[number] for number in sorted(self.records)]

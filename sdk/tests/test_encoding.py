@@ -16,7 +16,7 @@ import pydantic
 from server import over_the_wire
 
 from muster_agents import Fatal
-from muster_agents._operations.annotations import declared_by
+from muster_agents._operations.annotations import declared_result_type
 from muster_agents._replay.digests import digest_of_arguments
 from muster_agents._replay.results import UNDECLARED, decode_result, encode_result
 from muster_agents._shared.encoding import checked_json
@@ -136,7 +136,9 @@ class EncodingTest(unittest.TestCase):
 
     def test_tuples_and_int_keys_are_kept_with_an_annotation(self):
         for annotation in (dict[int, tuple[int, int]], "dict[int, tuple[int, int]]"):
-            self.check_kept({1: (2, 3)}, {1: Point(2, 3)}, declared=declared_by("a", returning(annotation)))
+            self.check_kept(
+                {1: (2, 3)}, {1: Point(2, 3)}, declared=declared_result_type("a", returning(annotation))
+            )
 
     def test_tuples_and_int_keys_are_as_from_json_without_an_annotation(self):
         self.assertEqual(replayed({1: (2, 3)}), {"1": [2, 3]})
@@ -149,7 +151,7 @@ class EncodingTest(unittest.TestCase):
         class Local:
             total: int
 
-        self.check_kept([Local(1)], declared=declared_by("a", returning(list[Local])))
+        self.check_kept([Local(1)], declared=declared_result_type("a", returning(list[Local])))
         with self.assertRaisesRegex(Fatal, "add the class to the return annotation"):
             encode_result("the result", Local(1))
 
@@ -174,12 +176,12 @@ class EncodingTest(unittest.TestCase):
                     self.subTest(annotation),
                     self.assertRaisesRegex(Fatal, "'a' is declared to return a Connection"),
                 ):
-                    declared_by("a", work)
+                    declared_result_type("a", work)
 
     def test_an_annotation_that_may_be_kept_is_not_refused(self):
         for annotation in (None, object, Connection | str, "OnlyForTypeCheckers", Order, list[Line]):
             with self.subTest(annotation):
-                self.check_kept("a", declared=declared_by("a", returning(annotation)))
+                self.check_kept("a", declared=declared_result_type("a", returning(annotation)))
 
     def test_other_programs_get_plain_json(self):
         value = [Line(Decimal("9.90")), Customer(fullName="Customer 1"), DAY, b"a", {2, 1}]

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import muster_agents
 from muster_agents._frameworks.model_usage import ModelUsage
-from muster_agents._replay.results import Declared, decode_result, encode_result
+from muster_agents._replay.results import DeclaredType, decode_result, encode_result
 
 ROOT = Path(muster_agents.__file__).parent
 
@@ -85,5 +85,5 @@ class ClassPaths(unittest.TestCase):
         winner = muster_agents.Winner("first", 1)
         result = {"$muster": "namedtuple", "value": ["first", 1], "class": ["muster_agents._races", "Winner"]}
         stored = {"result": result, "state": {"tagged": True}}
-        self.assertEqual(encode_result("a result", winner, Declared(is_exact=True)), stored)
+        self.assertEqual(encode_result("a result", winner, DeclaredType(is_exact=True)), stored)
         self.assertEqual(repr(decode_result(stored)), repr(winner))

@@ -23,7 +23,7 @@ class Parking(unittest.IsolatedAsyncioTestCase):
             requests.append(body)
             if len(requests) == 1:
                 # This timer fires while the supervisor holds the task's slot.
-                attempt.loop.call_later(0.001, attempt.children.note_end)
+                attempt.loop.call_later(0.001, attempt.children.on_child_ended)
             else:
                 await asyncio.sleep(0.1)
             return [{"refusal": REFUSALS[child["task"]["capability"]]} for child in body["children"]]

@@ -71,7 +71,7 @@ class Attempt:
                 if next(branch, ENDED) is ENDED:
                     branches.remove(branch)
         replay.check_output(scope)
-        assert not replay.leave_behind(scope)
+        assert not replay.flag_skipped_records(scope)
 
     def run_step(self, scope, step):
         replay = self.replay

@@ -1,10 +1,10 @@
-"""Runs the cases of races.json: how the clocks of a race's branches move, and how long they hold each other back."""
+"""Runs the cases of races.json: how the clocks of a race's branches move, and how long they block each other."""
 
 import json
 import unittest
 from pathlib import Path
 
-from muster_agents._replay.contenders import Backoff, Contender, join
+from muster_agents._replay.race_order import Backoff, RaceOperation, join_race
 from muster_agents._replay.records import Records
 
 CASES = json.loads(Path(__file__).with_name("races.json").read_text())
@@ -20,43 +20,46 @@ class Races(unittest.TestCase):
                 for action in actions:
                     self.perform(*action)
 
-    def contender_of(self, key: str, now: int) -> Contender | None:
+    def operation_at(self, key: str, now: int) -> RaceOperation | None:
         if key and key not in self.open:
             parent, name = key.rsplit("/", 1)
             kind = name if len(name) > 1 else "branch"
-            self.open[key] = join(self.contender_of(parent, now), kind, key, self.records, now)
+            self.open[key] = join_race(self.operation_at(parent, now), kind, key, self.records, now)
             self.started[key] = now
         return self.open.get(key)
 
     def perform(self, now: int, action: str, key: str, value: int | None) -> None:
-        own = self.contender_of(key, now)
+        operation = self.operation_at(key, now)
         since = self.started[key]
         match action:
             case "recorded":
                 self.records = Records([{"key": key, "number": 1, "revision": 1}], {})
             case "restore":
-                own.restore({"ended_ms": value})
+                operation.restore({"ended_ms": value})
             case "outcome" | "timer":
-                own.hold(own.position_of(value), since if action == "timer" else None)
+                operation.block(operation.wait_end_position(value), since if action == "timer" else None)
             case "backoff":
-                own.backoff = Backoff(own.position(value).time, value, since)
-                own.has_news = lambda: False
+                operation.backoff = Backoff(operation.position(value).time, value, since)
+                operation.may_be_over = lambda: False
             case "outside":
-                own.note_outside_end(value, now)
+                operation.record_outside_wait_end(value, now)
             case "finish":
-                own.finish(now)
+                operation.finish(now)
             case "run":
-                own.end = own.position(now)
-                own.resume(now, has_waited=False)
+                operation.end = operation.position(now)
+                operation.resume(now, has_waited=False)
             case "leave":
-                own.is_held = False
+                operation.is_blocked = False
                 self.open.pop(key).leave(now)
             case "is at":
-                self.assertEqual(own.position(now).time, value)
+                self.assertEqual(operation.position(now).time, value)
             case "counts from":
-                self.assertEqual(own.timer_start(now), value)
+                self.assertEqual(operation.timer_start(now), value)
             case "is held for":
-                delays = [rival.delay_ms(own, now, is_replaying=False) for rival in own.rivals()]
+                delays = [
+                    competitor.delay_ms(operation, now, is_replaying=False)
+                    for competitor in operation.competitors()
+                ]
                 self.assertEqual(max(delays), value)
             case _:
                 self.assertEqual(action, "begin")

@@ -79,7 +79,7 @@ class ReplayTest(unittest.TestCase):
                 if replay.records.has_pending or not replay.logs.is_empty:
                     replay.save()
             case ["fail", key]:
-                replay.note_failure(scopes[key], FAILURE, {"error": {}})
+                replay.record_failure(scopes[key], FAILURE, {"error": {}})
             case ["wait", key]:
                 replay.set_wait(scopes[key], Wait(until=1))
             case ["leave", key]:
@@ -87,7 +87,9 @@ class ReplayTest(unittest.TestCase):
             case ["prepare_retry", keys]:
                 self.assertEqual(keys_of(replay.failures.prepare_retry(FAILURE, replay.root)), keys)
             case ["leave_behind", key, names]:
-                self.assertEqual([record["name"] for record in replay.leave_behind(scopes[key])], names)
+                self.assertEqual(
+                    [record["name"] for record in replay.flag_skipped_records(scopes[key])], names
+                )
             case ["check_output", key]:
                 replay.check_output(scopes[key])
             case ["check_waits"]:

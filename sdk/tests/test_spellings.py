@@ -10,7 +10,7 @@ from zoneinfo import ZoneInfo
 
 from muster_agents import InvalidRequest, RetryLater
 from muster_agents._client.rules import rule_request
-from muster_agents._client.selection import fields_of
+from muster_agents._client.selection import filter_fields
 from muster_agents._rest.schedules import declare, schedule_request
 from muster_agents._shared.charset import decode_text
 from muster_agents._shared.values import milliseconds
@@ -69,7 +69,7 @@ class Spellings(unittest.IsolatedAsyncioTestCase):
         )
         request = schedule(every_ms=hour, deadline_ms=hour)
         self.assertEqual([request["every_ms"], request["task"]["deadline_ms"]], [3_600_000] * 2)
-        fields = fields_of({"created_before": day, "created_after": hour})
+        fields = filter_fields({"created_before": day, "created_after": hour})
         self.assertEqual(fields, {"created_before": "2031-03-01", "created_after": "3600000ms"})
 
     def test_a_cut_within_a_character_does_not_change_the_encoding(self):

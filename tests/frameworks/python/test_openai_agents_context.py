@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 import pytest
 from pydantic import BaseModel
 
-from muster_agents.openai_agents._context import Snapshot, apply
+from muster_agents.openai_agents._context_changes import Snapshot, apply
 
 
 class Order(BaseModel):

@@ -29,7 +29,7 @@ async def answer(conversations, url):
     model = OpenAIChatModel("m", provider=OpenAIProvider(openai_client=client))
     of_pydantic = pydantic_ai.Agent(model, tools=tools)
     task = Mock()
-    task._attempt.replay.records.older_keys = set()
+    task._attempt.replay.records.legacy_keys = set()
     answers = []
     for turns in conversations:
         items = Memory(task, None, of_openai)._items_of(turns)

@@ -1,6 +1,4 @@
-"""The command `muster-agents check`. It runs a worker's program, but checks its handlers against the parked
-tasks.
-"""
+"""The command `muster-agents check`. It runs a worker's program, but checks its handlers against the parked tasks."""
 
 import argparse
 import asyncio
@@ -20,14 +18,14 @@ from ._check.attempt import ReadOnlyApi
 from ._check.check import Check
 from ._shared.errors import MusterError
 from ._shared.values import Object
-from ._worker.worker import CHECKING, Worker
+from ._worker.worker import CHECKING_VARIABLE, Worker
 
-_DIVERGES = 1
-_MISUSE = 2
+_EXIT_DIVERGES = 1
+_EXIT_CANNOT_RUN = 2
 # How long the first worker of a file waits for others that start with it.
 _OTHER_WORKERS_SECONDS = 0.1
 # The label of each verdict, in the order of the report.
-_VERDICTS = {
+_VERDICT_LABELS = {
     "diverges": "would diverge",
     "unchecked": "not fully checked",
     "unserved": "not served",
@@ -36,7 +34,7 @@ _VERDICTS = {
 }
 
 
-def _added_step(text: str) -> tuple[str, Any]:
+def _parse_added_step(text: str) -> tuple[str, Any]:
     name, _, result = text.partition("=")
     try:
         return name, json.loads(result or "null")
@@ -47,7 +45,7 @@ def _added_step(text: str) -> tuple[str, Any]:
         ) from None
 
 
-def _read_arguments(arguments: list[str]) -> argparse.Namespace:
+def _parse_arguments(arguments: list[str]) -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="muster-agents")
     check = parser.add_subparsers(required=True, dest="command").add_parser(
         "check",
@@ -61,7 +59,7 @@ def _read_arguments(arguments: list[str]) -> argparse.Namespace:
     check.add_argument(
         "--added",
         metavar="STEP[=JSON]",
-        type=_added_step,
+        type=_parse_added_step,
         action="append",
         default=[],
         help="declare a newly added step, with an optional mock result (repeatable)",
@@ -107,22 +105,21 @@ def _run_as_main(file: str, arguments: list[str]) -> types.ModuleType:
     sys.modules["__main__"] = module
     sys.argv = [file, *arguments]
     exec(compile(path.read_bytes(), path, "exec", dont_inherit=True), vars(module))
-    # If the file does not run its worker, another file imports it in production, so records use its module
-    # name.
+    # If the file does not run its worker, another file imports it in production, so records use its module name.
     sys.modules.setdefault(path.stem if is_file else file, module)
     return module
 
 
 def _as_text(tasks: Sequence[Object], counts: dict[str, int]) -> str:
     lines: list[str] = []
-    for verdict, words in _VERDICTS.items():
-        alike: defaultdict[tuple[str, str, str], list[str]] = defaultdict(list)
+    for verdict, label in _VERDICT_LABELS.items():
+        ids_by_finding: defaultdict[tuple[str, str, str], list[str]] = defaultdict(list)
         for task in tasks:
             if task["verdict"] == verdict != "ok":
-                alike[task["capability"], task["problem"], task["advice"]].append(task["id"])
-        for (capability, problem, advice), ids in alike.items():
-            lines += [f"{capability}: {words}", *(f"  {line}" for line in (problem, advice, *ids)), ""]
-    summary = ", ".join(f"{counts[verdict]} {words}" for verdict, words in _VERDICTS.items())
+                ids_by_finding[task["capability"], task["problem"], task["advice"]].append(task["id"])
+        for (capability, problem, advice), ids in ids_by_finding.items():
+            lines += [f"{capability}: {label}", *(f"  {line}" for line in (problem, advice, *ids)), ""]
+    summary = ", ".join(f"{counts[verdict]} {label}" for verdict, label in _VERDICT_LABELS.items())
     return "\n".join([*lines, f"{len(tasks)} parked: {summary}"])
 
 
@@ -130,23 +127,21 @@ class _Command:
     def __init__(self, options: argparse.Namespace) -> None:
         self._options = options
         self._workers: list[Worker] = []
-        # Workers may start in several threads. The first to take this lock checks all of them and ends the
-        # process.
+        # Workers may start in several threads. The first to take this lock checks all of them and ends the process.
         self._checking = threading.Lock()
         # What the worker's code prints goes to stderr, so that stdout has only the report.
         self._stdout = os.fdopen(os.dup(1), "w", errors="backslashreplace")
         os.dup2(2, 1)
 
     def run(self) -> NoReturn:
-        os.environ[CHECKING] = "1"
+        os.environ[CHECKING_VARIABLE] = "1"
 
         async def serve(worker: Worker) -> None:
             self._workers.append(worker)
             await asyncio.sleep(_OTHER_WORKERS_SECONDS)
             await self._check()
 
-        # The check replaces the call that runs the worker, so handlers see whatever the program has set up
-        # around it.
+        # The check replaces the call that runs the worker, so handlers see whatever the program has set up around it.
         Worker.serve = serve  # type: ignore[method-assign, assignment]
         Worker.run = lambda worker: asyncio.run(serve(worker))  # type: ignore[method-assign, assignment]
         try:
@@ -162,7 +157,9 @@ class _Command:
         options = self._options
 
         try:
-            registrations = [served for worker in self._workers for served in worker._handlers.values()]
+            registrations = [
+                registration for worker in self._workers for registration in worker._handlers.values()
+            ]
             if not registrations:
                 raise MusterError(
                     f"{options.file} has no worker with a handler: pass the file that creates the Worker "
@@ -175,11 +172,11 @@ class _Command:
         except BaseException as error:
             self._fail(error)
 
-        found = Counter(task["verdict"] for task in tasks)
-        counts = {verdict: found[verdict] for verdict in _VERDICTS}
+        verdict_counts = Counter(task["verdict"] for task in tasks)
+        counts = {verdict: verdict_counts[verdict] for verdict in _VERDICT_LABELS}
         report = json.dumps({"counts": counts, "tasks": tasks}) if options.json else _as_text(tasks, counts)
         print(report, file=self._stdout)
-        self._exit(_DIVERGES if counts["diverges"] else 0)
+        self._exit(_EXIT_DIVERGES if counts["diverges"] else 0)
 
     def _fail(self, error: BaseException) -> NoReturn:
         if isinstance(error, MusterError):
@@ -187,16 +184,14 @@ class _Command:
         else:
             traceback.print_exception(error)
             print(f"muster-agents: {self._options.file} was not checked", file=sys.stderr)
-        self._exit(_MISUSE)
+        self._exit(_EXIT_CANNOT_RUN)
 
     def _exit(self, code: int) -> NoReturn:
-        """Exits immediately, because a handler may hang, and the program's code after the worker must not
-        run.
-        """
+        """Exits immediately, because a handler may hang, and the program's code after the worker must not run."""
         for stream in (self._stdout, sys.stdout, sys.stderr):
             stream.flush()
         os._exit(code)
 
 
 def main() -> NoReturn:
-    _Command(_read_arguments(sys.argv[1:])).run()
+    _Command(_parse_arguments(sys.argv[1:])).run()

@@ -23,24 +23,24 @@ from contextlib import asynccontextmanager, contextmanager, suppress
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar, cast
 
+from .._replay.event_queues import EventQueues
 from .._replay.frames import Action, Assignment, Claim, FrameFields
-from .._replay.inboxes import Inboxes
 from .._replay.language import language_error
 from .._replay.records import Record, RecordChanges, state_of
 from .._replay.replay import Replay
 from .._replay.scope import Operation, Scope, Wait
 from .._rest.api import path_of
 from .._shared.amounts import micros_of
-from .._shared.documents import TaskRequest, TaskView, UsageAnswer, UsageReport
+from .._shared.documents import TaskRequest, TaskView, UsageReport, UsageResponse
 from .._shared.encoding import checked_name
-from .._shared.errors import Fatal, MusterError, ReplayDiverged, failure_of_exit
+from .._shared.errors import Fatal, MusterError, ReplayDiverged, error_for_system_exit
 from .._shared.notifier import Notifier
 from .._shared.parts import Part, WorkerPart
-from .anchoring import Anchoring, began_in_set_order
-from .children import Children
+from .children import ChildCreator
 from .outcomes import Outcomes
-from .stopping import CLAIM_ENDED, Stop, StopReason, reason_of
-from .transport import Transport, refusal_of, server_clock
+from .start_order import FixedStartWindow, is_started_by_as_completed
+from .stopping import CLAIM_ENDED_CODES, StopReason, StopState, to_stop_reason
+from .transport import Transport, server_clock, with_step_name
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack
@@ -49,23 +49,22 @@ T = TypeVar("T")
 
 log = logging.getLogger("muster_agents")
 
-# This delay lets a cancellation reach the branches of a task group first, so that each is interrupted only
-# once.
+# This delay lets a cancellation reach the branches of a task group first, so that each is interrupted only once.
 _WAKE_AFTER_END_SECONDS = 0.005
 # The longest time for which an error is delayed while the steps of other branches finish.
 _OTHER_BRANCHES_SECONDS = 10
 # A step whose arguments match no record waits this long for other steps with its name, which would show that
 # their order varies. The second constant limits how many such waits may time out in one attempt.
-_NAMESAKES_SECONDS = 1
-_NAMESAKE_WAITS_MAX = 2
+_MATCH_WAIT_SECONDS = 1
+_MATCH_WAITS_MAX = 2
 # A step that has run for this long is recorded before it ends, so that people can see it.
 _LONG_STEP_MS = 2_000
 # The server checks the budgets when a task is claimed. Steps that begin within this time, and before any
 # operation has ended, do not check again.
-_HAS_ROOM_SECONDS = 0.02
+_CLAIM_BUDGET_CHECK_SECONDS = 0.02
 
 
-class Place(NamedTuple):
+class ExecutionContext(NamedTuple):
     """Identifies the try of a scope in which code runs. `owner` is the asyncio task that began the try."""
 
     attempt: "Attempt"
@@ -74,7 +73,7 @@ class Place(NamedTuple):
     owner: object
 
 
-current_place: ContextVar[Place | None] = ContextVar("muster_place", default=None)
+current_context: ContextVar[ExecutionContext | None] = ContextVar("muster_place", default=None)
 # Receives the output of LangGraph nodes. A node runs outside the step that records it, so it has no scope.
 node_output: ContextVar[Callable[[WorkerPart], None] | None] = ContextVar("muster_node_output", default=None)
 # Returns the idempotency key of the current LangGraph node.
@@ -102,8 +101,8 @@ class Attempt:
 
         self.replay = Replay([], None, self.number, server_clock(self.task))
         self.outcomes = Outcomes(self)
-        self.children = Children(self)
-        self.inboxes = Inboxes()
+        self.children = ChildCreator(self)
+        self.event_queues = EventQueues()
         self.question_ids: set[str | None] = set()
         # For each question name, the numeric suffix of its newest id.
         self.last_suffixes: dict[str, int] = {}
@@ -112,7 +111,7 @@ class Attempt:
         self.states: dict[str, Any] = {}
 
         # Whether the server's last response to a usage report said that a budget is spent.
-        self.is_spent = False
+        self.is_budget_spent = False
         # What the task has charged so far, including frames that are still unsent.
         self.charged_micros = micros_of(self.task["charged"]) if "charged" in self.task else 0
         # The calls that relay their children's streams.
@@ -125,33 +124,34 @@ class Attempt:
         # Wakes the supervisor, writers and message listeners. Operations are woken individually, by `wake`.
         self.changed = Notifier()
         self.sent_at = time.monotonic()
-        self.stop = Stop(self.loop)
+        self.stop = StopState(self.loop)
         self.has_moved: bool = claim.get("moved", False)
         self.middleware: Sequence[Callable[..., Awaitable[Any]]] = ()
         # The steps whose functions are running, except steps begun by a thread that has no execution context.
-        self.running_steps: set[Place] = set()
+        self.running_steps: set[ExecutionContext] = set()
         # Whether the handler has raised an error, so that its other branches must not begin new operations.
         self.is_failing = False
         # An error that fails the task even if the handler catches it.
-        self.fault: Exception | None = None
+        self.fatal_error: Exception | None = None
         # The functions that a test runs instead of the real ones, by step name.
-        self.stand_ins: Mapping[str, Callable[..., Any]] = {}
+        self.step_mocks: Mapping[str, Callable[..., Any]] = {}
 
         self._has_budget: bool = claim.get("check_budget", False)
-        self._has_room_until = time.monotonic() + _HAS_ROOM_SECONDS if claim.get("has_room") else 0
+        self._budget_checked_until = (
+            time.monotonic() + _CLAIM_BUDGET_CHECK_SECONDS if claim.get("has_room") else 0
+        )
         self._first_records = claim.get("records")
         self._checkpoint = claim.get("checkpoint")
         self._is_replay = self.number > 1 or bool(claim.get("records"))
-        self._thread = threading.get_ident()
+        self._thread_id = threading.get_ident()
         self._written = Notifier()
         self._is_lost = False
-        self._is_refused = False
-        self.anchoring = Anchoring(self.loop, self._wake_next_to_leave)
+        self._is_rejected = False
+        self.fixed_start_window = FixedStartWindow(self.loop, self._wake_next_to_leave)
 
-        self._namesake_waits = 0
+        self._match_waits = 0
         self._wakers: dict[Scope, asyncio.Future[None]] = {}
-        # The operations that wait for the server to store their commits, each with its commit's number, in
-        # order.
+        # The operations that wait for the server to store their commits, each with its commit's number, in order.
         self._committing: deque[tuple[int, Scope]] = deque()
         # The operations that may not commit yet. The dict is an ordered set.
         self._blocked: dict[Scope, None] = {}
@@ -166,8 +166,10 @@ class Attempt:
     @property
     def checks_budget(self) -> bool:
         """Whether a step must ask the server about the budgets before it begins."""
-        has_room = self.replay.records.last_order == 0 and time.monotonic() < self._has_room_until
-        return (self._has_budget and not has_room) or self.is_spent
+        is_recently_checked = (
+            self.replay.records.last_order == 0 and time.monotonic() < self._budget_checked_until
+        )
+        return (self._has_budget and not is_recently_checked) or self.is_budget_spent
 
     @property
     def is_for_own_agent(self) -> bool:
@@ -175,19 +177,19 @@ class Attempt:
 
     async def load(self) -> None:
         """Reads the records that did not fit into the claim."""
-        first = self._first_records
+        first_page = self._first_records
         checkpoint = self._checkpoint
         self._first_records = None
         self._checkpoint = None
-        if not first and not checkpoint:
+        if not first_page and not checkpoint:
             return
 
-        records = await self.outcomes.read_records(first) if first else []
+        records = await self.outcomes.read_records(first_page) if first_page else []
         if error := language_error(records):
             return self.fail_with(error)
 
         self.replay = Replay(records, checkpoint and checkpoint["state"], self.number, self.replay.now)
-        self.inboxes.restore(self.replay.records)
+        self.event_queues.restore(self.replay.records)
         for record in self.replay.records.all():
             self.question_ids |= {record.get("question"), *state_of(record).get("former_ids", ())}
             self.message_ids.add(state_of(record).get("message"))
@@ -195,7 +197,7 @@ class Attempt:
                 self.last_inherited_order = max(self.last_inherited_order, record.get("order") or 0)
 
     def is_own_thread(self) -> bool:
-        return threading.get_ident() == self._thread
+        return threading.get_ident() == self._thread_id
 
     def spawn(self, work: Coroutine[Any, Any, None]) -> None:
         """Runs a coroutine in the background. `close` cancels it."""
@@ -209,7 +211,7 @@ class Attempt:
 
     def end(self, reason: StopReason | None, *, is_lost: bool = False) -> None:
         """Cancels the handler. Unless the claim is lost, the task is released."""
-        self.stop.announce(reason)
+        self.stop.mark_ended(reason)
         self.stop.interrupt()
         self._is_lost |= is_lost
         if self._wakers:
@@ -217,14 +219,12 @@ class Attempt:
         self.changed.notify()
 
     def park_for(self, ms: int) -> None:
-        """Interrupts the handler and parks the task for this long. The open operations do not wake the task
-        earlier.
-        """
+        """Interrupts the handler and parks the task for this long. The open operations do not wake the task earlier."""
         self.sleep_ms = ms
         self.end("parked")
 
     def fail_with(self, error: Exception) -> None:
-        self.fault = self.fault or error
+        self.fatal_error = self.fatal_error or error
         self.end("lost")
 
     def raise_if_ended(self, scope: Scope | None = None) -> None:
@@ -235,37 +235,37 @@ class Attempt:
 
     def scope(self) -> Scope:
         """Returns the scope that the caller runs in."""
-        place = current_place.get()
-        own = place if place and place.attempt is self else None
+        context = current_context.get()
+        own_context = context if context and context.attempt is self else None
         self.raise_if_ended()
-        if own and own.generation != own.scope.generation:
+        if own_context and own_context.generation != own_context.scope.generation:
             raise asyncio.CancelledError
         if node_output.get():
             raise Fatal(
                 "a graph node can only write output, and cannot call other task operations. Replace task.step() "
                 "with LangGraph's @task, and task.ask() with interrupt()"
             )
-        return self.replay.nearest_open(own.scope if own else None)
+        return self.replay.nearest_open(own_context.scope if own_context else None)
 
     async def run_in(self, scope: Scope, work: Callable[[], Awaitable[T]]) -> T:
         """Runs the handler, or one try of a step's function."""
-        self.anchoring.anchor()
-        place = Place(self, scope, scope.generation, asyncio.current_task())
-        if scope.parent and current_place.get():
-            self.running_steps.add(place)
+        self.fixed_start_window.open()
+        context = ExecutionContext(self, scope, scope.generation, asyncio.current_task())
+        if scope.parent and current_context.get():
+            self.running_steps.add(context)
 
-        token = current_place.set(place)
+        token = current_context.set(context)
         self.stop.enter()
         try:
             return await work()
         except SystemExit as error:
-            raise failure_of_exit(error) from error
+            raise error_for_system_exit(error) from error
         finally:
             self.stop.leave()
-            self.running_steps.discard(place)
+            self.running_steps.discard(context)
             # The garbage collector closes an abandoned coroutine in another context.
             with suppress(ValueError):
-                current_place.reset(token)
+                current_context.reset(token)
 
     @asynccontextmanager
     async def operation(
@@ -278,19 +278,19 @@ class Attempt:
         if self.is_failing and parent is replay.root:
             raise asyncio.CancelledError
 
-        is_anchored = self.anchoring.is_anchored and not began_in_set_order()
+        has_fixed_start = self.fixed_start_window.is_open and not is_started_by_as_completed()
         is_sequential_effect = operation.is_effect and not _is_in_branch()
-        scope = replay.enter(parent, operation, is_anchored or is_sequential_effect)
-        self.anchoring.anchor()
+        scope = replay.enter(parent, operation, has_fixed_start or is_sequential_effect)
+        self.fixed_start_window.open()
         self.changed.notify()
 
         has_ended_before = True
         try:
-            is_recognised = replay.recognise(scope, has_waited=False)
+            has_key = replay.assign_key(scope, has_waited=False)
             # Branches that start together must all be registered before one of them writes output or ends.
             await asyncio.sleep(0)
-            if not is_recognised:
-                await self._recognise_later(scope, is_anchored)
+            if not has_key:
+                await self._assign_key_later(scope, has_fixed_start)
             self.raise_if_ended(scope)
             has_ended_before = scope.order is not None
             yield scope, replay.records.get(scope.key)
@@ -304,21 +304,19 @@ class Attempt:
             raise
         finally:
             replay.leave(scope)
-            self._let_others_go_on()
+            self._wake_others()
 
-    def aborted(self, scopes: Iterable[Scope]) -> None:
+    def end_aborted(self, scopes: Iterable[Scope]) -> None:
         """Ends operations that have lost a race or whose try is over."""
         for scope in scopes:
             # This cannot wait for the operation to wake, because the winner's commit must put the event back.
             if scope.operation.kind == "event":
-                self.wake(*self.inboxes.withdraw(scope, self.replay.records))
+                self.wake(*self.event_queues.withdraw(scope, self.replay.records))
             self.wake(scope)
-        self._let_others_go_on()
+        self._wake_others()
 
     async def until(self, scope: Scope, condition: Callable[[], object]) -> None:
-        """Waits until the condition holds. The condition is checked again whenever `wake` is called for the
-        scope.
-        """
+        """Waits until the condition holds. The condition is checked again whenever `wake` is called for the scope."""
         self.raise_if_ended(scope)
         while not condition():
             self._wakers[scope] = self.loop.create_future()
@@ -334,20 +332,20 @@ class Attempt:
         """Like `until`, but the task may be parked during the wait."""
         if not condition():
             self.replay.set_wait(scope, wait)
-            if contender := scope.contender:
+            if race_operation := scope.race_operation:
                 # In a replay, a child that is being created may turn out to exist and to have ended.
-                is_call = self._is_replay and contender.kind == "call"
-                contender.has_news = lambda: condition() or (is_call and self.children.is_sending)
+                is_call = self._is_replay and race_operation.kind == "call"
+                race_operation.may_be_over = lambda: condition() or (is_call and self.children.is_sending)
             self.changed.notify()
             await self.until(scope, condition)
-            if contender:
-                contender.has_news = None
+            if race_operation:
+                race_operation.may_be_over = None
             self.replay.set_wait(scope, None)
             self.changed.notify()
 
     async def write(self, part: WorkerPart) -> None:
-        if take := node_output.get():
-            return take(part)
+        if write_to_node := node_output.get():
+            return write_to_node(part)
         outbox = self.replay.outbox
         self.replay.write(self.scope(), part)
         self.send_outbox()
@@ -374,24 +372,22 @@ class Attempt:
         self.raise_if_ended(scope)
         number = replay.commit(scope, write())
         self._wake_blocked()
-        await self._stored(scope, number)
+        await self._wait_until_stored(scope, number)
 
     async def begin(self, scope: Scope, changes: RecordChanges, part: Part | None = None) -> None:
         """Commits that an operation has begun to wait."""
         if part:
-            scope.held.append(part)
+            scope.buffered_parts.append(part)
         await self.commit(scope, lambda: [self.replay.record(scope, {**changes, "status": "waiting"})["key"]])
 
     async def finish(self, scope: Scope, changes: RecordChanges, part: Part | None = None) -> None:
         """Commits an operation's end."""
         if part:
-            scope.held.append(part)
+            scope.buffered_parts.append(part)
         await self.commit(scope, lambda: [self.replay.finish(scope, changes)["key"]])
 
     async def replay_output(self, scope: Scope, record: Record) -> None:
-        """Writes the output of an operation that an earlier attempt or task finished, unless the stream has
-        it.
-        """
+        """Writes the output of an operation that an earlier attempt or task finished, unless the stream has it."""
         if state_of(record).get("output_omitted") and not record["attempt"]:
             message = (
                 "task %s: step %r streamed too much text to store, so this retry cannot stream that "
@@ -405,10 +401,12 @@ class Attempt:
     async def save(self, scope: Scope, charged: str | None = None) -> None:
         """Stores the pending records without making any output permanent."""
         self._wake_blocked()
-        await self._stored(scope, self.replay.save(charged))
+        await self._wait_until_stored(scope, self.replay.save(charged))
 
-    def report_left_behind(self, scope: Scope) -> None:
-        if names := [repr(record["name"] or record["key"]) for record in self.replay.leave_behind(scope)]:
+    def report_skipped_records(self, scope: Scope) -> None:
+        if names := [
+            repr(record["name"] or record["key"]) for record in self.replay.flag_skipped_records(scope)
+        ]:
             advice = (
                 "If you renamed a step, set `formerly` to its former name. Without `formerly`, a renamed step "
                 "runs again."
@@ -418,9 +416,7 @@ class Attempt:
             self.replay.save()
 
     def report_progress(self) -> None:
-        """Sends log lines and the records of long steps, so that people can follow the task while a step
-        runs.
-        """
+        """Sends log lines and the records of long steps, so that people can follow the task while a step runs."""
         replay = self.replay
         if self.has_ended:
             return
@@ -436,22 +432,22 @@ class Attempt:
         if self._is_lost:
             return
         self.sent_at = time.monotonic()
-        with self.ending_if_lost():
+        with self.end_if_claim_lost():
             await self.transport.send(action, {**self.claim, **fields})
 
-    async def report_usage(self, report: UsageReport) -> UsageAnswer:
+    async def report_usage(self, report: UsageReport) -> UsageResponse:
         path = f"{path_of('tasks', self.task['id'])}/usage"
-        return cast(UsageAnswer, await self.api.request("POST", path, report))
+        return cast(UsageResponse, await self.api.request("POST", path, report))
 
     @contextmanager
-    def ending_if_lost(self) -> Iterator[None]:
+    def end_if_claim_lost(self) -> Iterator[None]:
         """Ends the attempt if the request inside the block shows that the claim is lost."""
         try:
             yield
         except MusterError as error:
-            if error.code not in CLAIM_ENDED:
+            if error.code not in CLAIM_ENDED_CODES:
                 raise
-            self.end(reason_of(error.details.get("status")), is_lost=True)
+            self.end(to_stop_reason(error.details.get("status")), is_lost=True)
 
     def send_outbox(self) -> None:
         self._written.notify()
@@ -465,8 +461,8 @@ class Attempt:
             try:
                 await self.send(action, **fields)
             except MusterError as error:
-                self._is_refused = True
-                return self.fail_with(refusal_of(error, outbox.records_in_flight))
+                self._is_rejected = True
+                return self.fail_with(with_step_name(error, outbox.records_in_flight))
 
             outbox.acknowledge()
             while self._committing and self._committing[0][0] <= outbox.stored_commits:
@@ -484,25 +480,25 @@ class Attempt:
             replay.save()
         self.send_outbox()
         self.changed.notify()
-        await self.changed.until(lambda: self._is_lost or self._is_refused or not replay.outbox.backlog)
+        await self.changed.until(lambda: self._is_lost or self._is_rejected or not replay.outbox.backlog)
 
-    async def _stored(self, scope: Scope, number: int) -> None:
+    async def _wait_until_stored(self, scope: Scope, number: int) -> None:
         self._committing.append((number, scope))
         self.send_outbox()
         self.changed.notify()
         await self.until(scope, lambda: self.replay.outbox.stored_commits >= number)
 
-    async def _recognise_later(self, scope: Scope, is_anchored: bool) -> None:
+    async def _assign_key_later(self, scope: Scope, has_fixed_start: bool) -> None:
         """Matches a step to a record after giving other steps with the same name time to begin."""
-        await self.anchoring.settled()
-        among = scope.among
-        is_in_branch = not is_anchored and _is_in_branch()
-        if among and is_in_branch and not among.is_decided and self._namesake_waits < _NAMESAKE_WAITS_MAX:
-            self._namesake_waits += 1
-            await self.changed.until(lambda: among.is_decided, _NAMESAKES_SECONDS)
-            if among.is_decided:
-                self._namesake_waits -= 1
-        self.replay.recognise(scope, has_waited=True)
+        await self.fixed_start_window.wait_closed()
+        matcher = scope.matcher
+        is_in_branch = not has_fixed_start and _is_in_branch()
+        if matcher and is_in_branch and not matcher.is_decided and self._match_waits < _MATCH_WAITS_MAX:
+            self._match_waits += 1
+            await self.changed.until(lambda: matcher.is_decided, _MATCH_WAIT_SECONDS)
+            if matcher.is_decided:
+                self._match_waits -= 1
+        self.replay.assign_key(scope, has_waited=True)
 
     async def _await_other_branches(self, failing: Scope) -> None:
         """Delays an error until the running steps of other branches have finished.
@@ -517,13 +513,13 @@ class Attempt:
 
         def are_done() -> bool:
             # A race cancels its other branches anyway, and they may be waiting for this one.
-            rivals = set(failing.contender.rivals()) if failing.contender else set()
-            others = (scope.contender for scope in replay.working - self._failing)
-            return all(other and (other.is_held or other in rivals) for other in others)
+            competitors = set(failing.race_operation.competitors()) if failing.race_operation else set()
+            others = (scope.race_operation for scope in replay.working - self._failing)
+            return all(other and (other.is_blocked or other in competitors) for other in others)
 
         self._failing.add(failing)
         replay.set_order(failing, None)
-        self._let_others_go_on()
+        self._wake_others()
         try:
             await self.changed.until(are_done, _OTHER_BRANCHES_SECONDS)
             # Every failing operation that waits here must see the condition before one of them continues.
@@ -535,12 +531,12 @@ class Attempt:
         if has_order:
             replay.end_later(failing)
 
-    def _let_others_go_on(self) -> None:
+    def _wake_others(self) -> None:
         """Wakes others after an operation has ended or lost its end order.
 
         The next operation in the end order is woken later, when the fixed start window closes.
         """
-        self.anchoring.anchor()
+        self.fixed_start_window.open()
         self._wake_blocked()
         # A relay may write once its call is the only open operation.
         if len(self.relaying) == 1:
@@ -559,5 +555,5 @@ class Attempt:
 
 def _is_in_branch() -> bool:
     """Returns whether the caller runs in another asyncio task than the one that began the current scope."""
-    place = current_place.get()
-    return not (place and place.owner is asyncio.current_task())
+    context = current_context.get()
+    return not (context and context.owner is asyncio.current_task())

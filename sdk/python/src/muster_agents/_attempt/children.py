@@ -23,7 +23,7 @@ _BATCH_MAX = 100
 _BATCH_BYTES = 128 * 1024
 # The reason for cancelling a child that has no record. A later try finds the cancelled child by its
 # idempotency key, recognises this reason, and creates a new child.
-_UNWANTED = "its call was abandoned"
+_ABANDONED_REASON = "its call was abandoned"
 # How often a running task asks whether its children are able to start. Most waiting tasks are parked before
 # the first request.
 _WATCH_SECONDS = 2.5
@@ -56,36 +56,36 @@ def budget_wait_ms(attempt: "Attempt", refusal: Refusal) -> int:
 
 
 async def request_children(attempt: "Attempt", requests: list[ChildRequest]) -> list[CreatedChild]:
-    """Creates the children and returns one result for each. An unknown DID fails only the children that use
-    it.
-    """
-    ids: dict[str, str] = {}
+    """Creates the children and returns one result for each. An unknown DID fails only the children that use it."""
+    agent_ids: dict[str, str] = {}
     refusals: dict[int, CreatedChild] = {}
-    sent: list[ChildRequest] = []
+    valid_requests: list[ChildRequest] = []
 
     for index, request in enumerate(requests):
         task = request["task"].copy()
         try:
             if isinstance(name := task.get("provider_agent_id"), str):
-                ids[name] = ids.get(name) or await agent_id(attempt.api, name)
-                task["provider_agent_id"] = ids[name]
-            sent.append({**request, "task": task})
+                agent_ids[name] = agent_ids.get(name) or await agent_id(attempt.api, name)
+                task["provider_agent_id"] = agent_ids[name]
+            valid_requests.append({**request, "task": task})
         except NotFound as error:
             refusals[index] = {"refusal": {"reason": error.code, "message": str(error)}}
 
     path = f"{path_of('tasks', attempt.task['id'])}/children"
-    answers = list(await attempt.api.request("POST", path, {"children": sent})) if sent else []
+    responses = (
+        list(await attempt.api.request("POST", path, {"children": valid_requests})) if valid_requests else []
+    )
     for index, refusal in refusals.items():
-        answers.insert(index, refusal)
-    return answers
+        responses.insert(index, refusal)
+    return responses
 
 
 @dataclass
-class Creation:
+class PendingChild:
     request: ChildRequest
-    done: Callable[[Child | Exception], None]
+    on_result: Callable[[Child | Exception], None]
     # Whether the child is still needed.
-    is_wanted: Callable[[], bool]
+    is_needed: Callable[[], bool]
 
     def __post_init__(self) -> None:
         # The request is sent later, in a batch. An error at that point would not reach the operation that caused it.
@@ -96,34 +96,33 @@ class Creation:
         checked_depth("a child's input and options", self.request["task"])
 
 
-class Children:
+class ChildCreator:
     def __init__(self, attempt: "Attempt") -> None:
         # Whether a request is in flight, or about to be.
         self.is_sending = False
-        # How long the task may be parked while children wait for the budget, or 0. The server may wake it
-        # sooner.
+        # How long the task may be parked while children wait for the budget, or 0. The server may wake it sooner.
         self.budget_wait_ms = 0
-        self._over_budget: list[Creation] = []
+        self._over_budget: list[PendingChild] = []
         self._attempt = attempt
-        self._queue: deque[Creation] = deque()
+        self._queue: deque[PendingChild] = deque()
         # How many more children the server accepts. The number is unknown until the server rejects one.
-        self._room = math.inf
-        self._ends = 0
+        self._capacity = math.inf
+        self._ended_count = 0
         self._is_watching = False
         # The children that could not start at the last check, but might start if this task were parked.
-        self._blocked: set[str] = set()
+        self._blocked_ids: set[str] = set()
 
     @property
     def are_blocked(self) -> bool:
         """Whether this attempt may be preventing a child that it waits for from running."""
-        return bool(self._blocked) and any(
-            not self._blocked.isdisjoint(wait.children) for wait in self._attempt.replay.waits
+        return bool(self._blocked_ids) and any(
+            not self._blocked_ids.isdisjoint(wait.children) for wait in self._attempt.replay.waits
         )
 
     @property
-    def lacks_room(self) -> bool:
+    def is_at_capacity(self) -> bool:
         """Whether a child waits to be created because the task has too many open children."""
-        return any(creation.is_wanted() for creation in self._queue)
+        return any(pending.is_needed() for pending in self._queue)
 
     def watch(self) -> None:
         """Starts to poll the server in the background, which keeps `are_blocked` up to date."""
@@ -131,32 +130,32 @@ class Children:
             self._is_watching = True
             self._attempt.spawn(self._watch())
 
-    def create(self, creation: Creation) -> None:
-        self._queue.append(creation)
-        self._start()
+    def create(self, pending: PendingChild) -> None:
+        self._queue.append(pending)
+        self._start_sending()
 
-    def note_end(self) -> None:
-        self._ends += 1
-        self._room += 1
-        self._start()
+    def on_child_ended(self) -> None:
+        self._ended_count += 1
+        self._capacity += 1
+        self._start_sending()
 
     async def _watch(self) -> None:
         attempt = self._attempt
         replay = self._attempt.replay
         await asyncio.sleep(_FIRST_WATCH_SECONDS)
         soon = replay.now() + _WATCH_SECONDS * 1000
-        polls = any(wait.until is not None and wait.until < soon for wait in replay.waits)
-        if attempt.number == 1 or not (polls or replay.listening):
+        is_polling = any(wait.until is not None and wait.until < soon for wait in replay.waits)
+        if attempt.number == 1 or not (is_polling or replay.listening):
             await asyncio.sleep(_WATCH_SECONDS)
 
         # An older server does not have this route.
         with suppress(NotFound):
             while True:
                 if any(wait.children for wait in replay.waits):
-                    await self._look()
+                    await self._check_blocked_children()
                 await asyncio.sleep(_WATCH_SECONDS)
 
-    async def _look(self) -> None:
+    async def _check_blocked_children(self) -> None:
         attempt = self._attempt
         try:
             queued = await attempt.api.request(
@@ -167,28 +166,28 @@ class Children:
         except MusterError:
             return
 
-        self._blocked = {
+        self._blocked_ids = {
             *queued["for_rule"],
             *(queued["for_worker"] if attempt.transport.needs_slot() else ()),
         }
         if self.are_blocked:
             attempt.changed.notify()
 
-    def _wait_for_budget(self, creation: Creation, ms: int) -> None:
+    def _wait_for_budget(self, pending: PendingChild, ms: int) -> None:
         if not self._over_budget:
-            self._attempt.spawn(self._ask_budget_again())
-        self._over_budget.append(creation)
+            self._attempt.spawn(self._retry_over_budget())
+        self._over_budget.append(pending)
         self.budget_wait_ms = min(ms, self.budget_wait_ms or ms)
 
-    async def _ask_budget_again(self) -> None:
+    async def _retry_over_budget(self) -> None:
         await asyncio.sleep(_BUDGET_POLL_SECONDS)
         self._queue.extendleft(reversed(self._over_budget))
         self._over_budget = []
         self.budget_wait_ms = 0
-        self._start()
+        self._start_sending()
 
-    def _start(self) -> None:
-        if not self.is_sending and self._queue and self._room > 0:
+    def _start_sending(self) -> None:
+        if not self.is_sending and self._queue and self._capacity > 0:
             self.is_sending = True
             # The supervisor may be about to park the task, which would drop the request.
             self._attempt.changed.notify()
@@ -201,55 +200,54 @@ class Children:
             try:
                 await self._send(batch)
             except Exception as error:
-                for creation in batch:
-                    creation.done(error)
+                for pending in batch:
+                    pending.on_result(error)
         self.is_sending = False
         self._attempt.changed.notify()
 
-    def _take_batch(self) -> list[Creation]:
-        batch: list[Creation] = []
+    def _take_batch(self) -> list[PendingChild]:
+        batch: list[PendingChild] = []
         size = 0
-        while self._queue and len(batch) < min(_BATCH_MAX, self._room) and size < _BATCH_BYTES:
-            creation = self._queue.popleft()
-            if creation.is_wanted():
-                batch.append(creation)
-                size += len(encode(creation.request))
+        while self._queue and len(batch) < min(_BATCH_MAX, self._capacity) and size < _BATCH_BYTES:
+            pending = self._queue.popleft()
+            if pending.is_needed():
+                batch.append(pending)
+                size += len(encode(pending.request))
         return batch
 
-    async def _send(self, batch: list[Creation]) -> None:
+    async def _send(self, batch: list[PendingChild]) -> None:
         attempt = self._attempt
-        ends_before = self._ends
-        self._room -= len(batch)
-        answers = await request_children(attempt, [creation.request for creation in batch])
-        deferred: list[Creation] = []
+        ends_before = self._ended_count
+        self._capacity -= len(batch)
+        responses = await request_children(attempt, [pending.request for pending in batch])
+        deferred: list[PendingChild] = []
 
-        for creation, answer in zip(batch, answers, strict=True):
-            child = answer.get("child")
-            refusal = answer.get("refusal") or {}
+        for pending, response in zip(batch, responses, strict=True):
+            child = response.get("child")
+            refusal = response.get("refusal") or {}
             if refusal.get("setting") == "limits.open_children_max" and refusal.get("limit") != 0:
-                deferred.append(creation)
+                deferred.append(pending)
             elif not child:
-                self._room += 1
-                if creation.is_wanted() and (ms := budget_wait_ms(attempt, refusal)):
-                    self._wait_for_budget(creation, ms)
+                self._capacity += 1
+                if pending.is_needed() and (ms := budget_wait_ms(attempt, refusal)):
+                    self._wait_for_budget(pending, ms)
                 else:
-                    creation.done(refusal_error(refusal))
-            elif child["status"] == "cancelled" and child["error"].get("message") == _UNWANTED:
-                self._room += 1
-                creation.request["task"]["key"] += "+"
-                self._queue.appendleft(creation)
-            elif creation.is_wanted() or attempt.has_ended:
-                creation.done(child)
+                    pending.on_result(refusal_error(refusal))
+            elif child["status"] == "cancelled" and child["error"].get("message") == _ABANDONED_REASON:
+                self._capacity += 1
+                pending.request["task"]["key"] += "+"
+                self._queue.appendleft(pending)
+            elif pending.is_needed() or attempt.has_ended:
+                pending.on_result(child)
                 if has_ended(child):
                     attempt.outcomes.child_ended(child)
             else:
-                # The race or the try ended before the call had a record, so the server cannot withdraw the
-                # child.
+                # The race or the try ended before the call had a record, so the server cannot withdraw the child.
                 with suppress(MusterError):
                     await attempt.api.request(
-                        "POST", f"{path_of('tasks', child['id'])}/cancel", {"reason": _UNWANTED}
+                        "POST", f"{path_of('tasks', child['id'])}/cancel", {"reason": _ABANDONED_REASON}
                     )
 
         if deferred:
             self._queue.extendleft(reversed(deferred))
-            self._room = self._ends - ends_before
+            self._capacity = self._ended_count - ends_before

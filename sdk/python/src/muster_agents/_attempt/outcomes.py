@@ -1,6 +1,4 @@
-"""Collects the answers to an attempt's questions and the results of its child tasks, from records and from
-events.
-"""
+"""Collects the answers to an attempt's questions and the results of its child tasks, from records and from events."""
 
 from collections.abc import Callable
 from contextlib import suppress
@@ -11,7 +9,7 @@ from .._replay.records import Record
 from .._rest.api import path_of
 from .._shared.documents import Answer, Child
 from .._shared.errors import MusterError
-from .._shared.values import ms_of
+from .._shared.values import timestamp_ms
 
 if TYPE_CHECKING:
     from .attempt import Attempt
@@ -22,23 +20,22 @@ _CHILD_FIELDS = ("id", "capability", "status", "output", "output_omitted", "erro
 class Outcomes:
     def __init__(self, attempt: "Attempt") -> None:
         # Increases whenever a steering message may have arrived.
-        self.message_news = 0
-        # How many listeners are fetching steering messages. Parking the task during a fetch could leave one
-        # unread.
+        self.message_notifications = 0
+        # How many listeners are fetching steering messages. Parking the task during a fetch could leave one unread.
         self.message_readers = 0
         self._attempt = attempt
         # These three dicts have keys of the form `question:<id>` or `child:<id>`.
-        self._known: dict[str, Answer | Child] = {}
+        self._outcomes: dict[str, Answer | Child] = {}
         self._times: dict[str, int] = {}
         self._listeners: dict[str, Callable[[], None]] = {}
 
     def answer(self, id: str) -> Answer:
         """Returns the answer to a question, or an empty dict if it is not known yet."""
-        return cast(Answer, self._known.get(f"question:{id}", {}))
+        return cast(Answer, self._outcomes.get(f"question:{id}", {}))
 
     def child(self, id: str) -> Child:
         """Returns the result of a child task, or an empty dict if it is not known yet."""
-        return cast(Child, self._known.get(f"child:{id}", {}))
+        return cast(Child, self._outcomes.get(f"child:{id}", {}))
 
     def time_of(self, name: str) -> int | None:
         """Returns the time at which the server stored an outcome. Older servers do not report that time."""
@@ -46,7 +43,7 @@ class Outcomes:
 
     def listen(self, name: str, listener: Callable[[], None]) -> None:
         """Calls `listener` once the outcome is known, which may be at once."""
-        if name in self._known:
+        if name in self._outcomes:
             listener()
         else:
             self._listeners[name] = listener
@@ -54,17 +51,17 @@ class Outcomes:
     def answered(self, question: str, answer: Answer | None, at: str | None) -> None:
         """Stores an answer. The server omits a large answer from its event, and that answer is then fetched."""
         if answer:
-            self._announce(f"question:{question}", answer, at)
+            self._store(f"question:{question}", answer, at)
         else:
             self.refresh_soon()
 
     def child_ended(self, child: Child) -> None:
         outcome = cast(Child, {name: child.get(name) for name in _CHILD_FIELDS})
-        if self._announce(f"child:{child['id']}", outcome, outcome["completed_at"]):
-            self._attempt.children.note_end()
+        if self._store(f"child:{child['id']}", outcome, outcome["completed_at"]):
+            self._attempt.children.on_child_ended()
 
-    def note_messages(self) -> None:
-        self.message_news += 1
+    def on_message_notification(self) -> None:
+        self.message_notifications += 1
         self._attempt.changed.notify()
 
     async def refresh(self) -> None:
@@ -102,13 +99,13 @@ class Outcomes:
             query["from"] = page["next"]
             page = await self._attempt.api.request("GET", path, **query)
 
-    def _announce(self, name: str, outcome: Answer | Child, at: str | None) -> bool:
+    def _store(self, name: str, outcome: Answer | Child, at: str | None) -> bool:
         """Stores an outcome and calls its listener. Returns False if the outcome was already known."""
-        if name in self._known:
+        if name in self._outcomes:
             return False
-        self._known[name] = outcome
+        self._outcomes[name] = outcome
         if at:
-            self._times[name] = ms_of(at)
+            self._times[name] = timestamp_ms(at)
         if listener := self._listeners.pop(name, None):
             listener()
         return True

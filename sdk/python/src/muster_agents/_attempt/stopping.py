@@ -1,6 +1,4 @@
-"""Interrupts an attempt's handler, records the reason, and detects when the handler's code has stopped
-running.
-"""
+"""Interrupts an attempt's handler, records the reason, and detects when the handler's code has stopped running."""
 
 import asyncio
 import math
@@ -23,18 +21,18 @@ used only if no more specific reason, such as "cancelled", applies.
 
 # How long an interrupted handler keeps its slot and its process for its `finally` blocks.
 UNWIND_SECONDS = 5
-CLAIM_ENDED = ("claim_lost", "task_not_active")
+CLAIM_ENDED_CODES = ("claim_lost", "task_not_active")
 
 
-def reason_of(given: object) -> StopReason:
+def to_stop_reason(value: object) -> StopReason:
     """Converts the reason of a revoked claim, or the task status in an error response, into a `StopReason`."""
-    if given == "cancelled":
+    if value == "cancelled":
         return "cancelled"
     # A task with a live claim can only fail because of its deadline.
-    return "deadline" if given in ("deadline", "failed") else "lost"
+    return "deadline" if value in ("deadline", "failed") else "lost"
 
 
-class Stop:
+class StopState:
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self.reason: StopReason | None = None
         self.ended = threading.Event()
@@ -50,10 +48,10 @@ class Stop:
         self._loop = loop
         self._has_raised = False
         # Counts the handler, the functions of its steps, and their threads.
-        self._running = 0
-        self._left = Notifier()
+        self._running_count = 0
+        self._all_exited = Notifier()
 
-    def announce(self, reason: StopReason | None) -> None:
+    def mark_ended(self, reason: StopReason | None) -> None:
         """Marks the attempt as ended. Any thread may call this, and only the first reason is kept."""
         if not self.ended.is_set():
             self.reason = reason
@@ -84,12 +82,12 @@ class Stop:
         return asyncio.CancelledError()
 
     def enter(self) -> None:
-        self._running += 1
+        self._running_count += 1
 
     def leave(self) -> None:
-        self._running -= 1
-        if not self._running:
-            self._left.notify()
+        self._running_count -= 1
+        if not self._running_count:
+            self._all_exited.notify()
 
     async def in_thread(self, function: Callable[[], T]) -> T:
         """Runs the application's code in a thread, which counts as running even after its caller is cancelled."""
@@ -102,7 +100,7 @@ class Stop:
         self.enter()
         return await in_thread(function, leave_soon)
 
-    async def unwound(self) -> bool:
+    async def wait_until_exited(self) -> bool:
         """Returns False if some of the application's code still runs after `UNWIND_SECONDS`."""
-        await self._left.until(lambda: not self._running, UNWIND_SECONDS)
-        return not self._running
+        await self._all_exited.until(lambda: not self._running_count, UNWIND_SECONDS)
+        return not self._running_count

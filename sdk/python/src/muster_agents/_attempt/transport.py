@@ -9,7 +9,7 @@ from .._rest.api import Api
 from .._rest.negotiator import Negotiator
 from .._shared.documents import TaskView
 from .._shared.errors import MusterError
-from .._shared.values import ms_of, now_ms
+from .._shared.values import now_ms, timestamp_ms
 
 # A task's `updated_at` may be a few milliseconds ahead of the server's own clock.
 _SKEW_MS_MIN = 20
@@ -32,11 +32,11 @@ def server_clock(task: TaskView) -> Callable[[], int]:
     Timeouts are compared with the server's timestamps. With a slow clock, an event that came in time would
     seem late.
     """
-    behind_ms = ms_of(task["updated_at"]) - now_ms() if "updated_at" in task else 0
+    behind_ms = timestamp_ms(task["updated_at"]) - now_ms() if "updated_at" in task else 0
     return now_ms if behind_ms < _SKEW_MS_MIN else lambda: now_ms() + behind_ms
 
 
-def refusal_of(error: MusterError, records: list[Record]) -> MusterError:
+def with_step_name(error: MusterError, records: list[Record]) -> MusterError:
     """Returns an error that names the step whose record the server rejected."""
     if not records or not (name := records[-1]["name"]):
         return error

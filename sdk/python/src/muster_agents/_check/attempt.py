@@ -13,19 +13,18 @@ from typing import Any, TypeVar, cast
 
 from .._attempt.attempt import Attempt
 from .._replay.frames import Action, Assignment, Frame
-from .._replay.records import ROOT, STARTED, Record, is_finished, is_open, state_of
+from .._replay.records import ROOT_KEY, STARTED_PREFIX, Record, is_finished, is_open, state_of
 from .._replay.scope import Operation, Scope, Wait
 from .._rest.api import Api
 from .._rest.negotiator import Negotiator
-from .._shared.documents import UsageAnswer, UsageReport
+from .._shared.documents import UsageReport, UsageResponse
 from .._shared.errors import MusterError
 from .._shared.parts import Part, WorkerPart
 
 T = TypeVar("T")
 
-# A real worker keeps a waiting task for this long, during which other branches continue and a short sleep
-# ends.
-_HOLD_SECONDS = 2
+# A real worker keeps a waiting task for this long, during which other branches continue and a short sleep ends.
+_LINGER_SECONDS = 2
 
 
 class ReadOnlyApi(Api):
@@ -67,7 +66,7 @@ def _must_be_reached(record: Record) -> bool:
     # A cleanup step ran after a failure, which a later try does not have to repeat.
     if record["kind"] == "message" or record.get("left_behind") or record.get("cleanup"):
         return False
-    if record["key"].startswith(STARTED):
+    if record["key"].startswith(STARTED_PREFIX):
         return False
     return is_finished(record) or is_open(record) or "idempotency_key" in state_of(record)
 
@@ -79,72 +78,75 @@ class CheckAttempt(Attempt):
         """`added` maps the name of each step that the new code has added to a mock result."""
         super().__init__(_NoTransport(api, Negotiator(api)), claim)
         # The records as the server stores them, by key.
-        self.stored: dict[str, Record] = {}
+        self.stored_records: dict[str, Record] = {}
         # The output that the replay dropped, because it assumes that the stream already has it.
-        self.dropped: list[Part] = []
+        self.dropped_parts: list[Part] = []
         self.has_returned = False
         self.error: BaseException | None = None
         # The operation that has raised `ReplayDiverged`.
-        self.diverged: Operation | None = None
-        self._added = added
-        self._stops: list[Scope] = []
-        self._handling: asyncio.Task[None] | None = None
+        self.diverged_operation: Operation | None = None
+        self._mock_results = added
+        self._stopped_scopes: list[Scope] = []
+        self._handler_task: asyncio.Task[None] | None = None
 
     @property
-    def stops(self) -> list[Scope]:
+    def stopped_scopes(self) -> list[Scope]:
         """The operations at which the handler's branches have stopped."""
-        return [scope for scope in self._stops if scope.is_open]
+        return [scope for scope in self._stopped_scopes if scope.is_open]
 
     @property
     def has_stopped(self) -> bool:
         """Whether the handler has ended, or all of its operations have stopped."""
-        return self._is_over or (self.replay.is_waiting and len(self.replay.waits) == len(self.stops))
+        return self._is_over or (
+            self.replay.is_waiting and len(self.replay.waits) == len(self.stopped_scopes)
+        )
 
     @property
     def unreached(self) -> list[Record]:
         """The records that the handler has not reached yet, excluding those inside steps."""
-        races = {outer.key for scope in self.stops for outer in scope.path if outer.operation.kind == "race"}
+        races = {
+            outer.key
+            for scope in self.stopped_scopes
+            for outer in scope.path
+            if outer.operation.kind == "race"
+        }
         return [
             record
-            for key in (ROOT, *sorted(races))
-            for record in self.replay.records.inside(key)
+            for key in (ROOT_KEY, *sorted(races))
+            for record in self.replay.records.children_of(key)
             if not self.replay.has_reached(record["key"]) and _must_be_reached(record)
         ]
 
     async def start(self, handler: Callable[[], Awaitable[Any]]) -> None:
         await self.load()
-        self.stored = {record["key"]: record for record in self.replay.records.all()}
+        self.stored_records = {record["key"]: record for record in self.replay.records.all()}
         self.spawn(self.send_chunks())
-        self._handling = asyncio.create_task(self._handle(handler))
+        self._handler_task = asyncio.create_task(self._handle(handler))
 
     async def until_stopped(self, deadline: float) -> None:
         """`deadline` is a time of `time.monotonic()`."""
         await self.changed.until(lambda: self.has_stopped, deadline - time.monotonic())
 
     async def await_other_branches(self, deadline: float) -> None:
-        """Waits for branches that are running between two operations, and may still reach the remaining
-        records.
-        """
+        """Waits for branches that are running between two operations, and may still reach the remaining records."""
         while not self._is_over and self.unreached and time.monotonic() < deadline:
-            if not await self.changed.wait(_HOLD_SECONDS):
+            if not await self.changed.wait(_LINGER_SECONDS):
                 return
             await self.until_stopped(deadline)
 
     def close(self) -> None:
         self.end("parked", is_lost=True)
-        if self._handling:
-            self._handling.cancel()
+        if self._handler_task:
+            self._handler_task.cancel()
         super().close()
 
     async def run_in(self, scope: Scope, work: Callable[[], Awaitable[T]]) -> T:
-        """Runs the handler, but returns mock results for steps. Every step's function is called through this
-        method.
-        """
+        """Runs the handler, but returns mock results for steps. Every step's function is called through this method."""
         if scope.parent:
-            return cast(T, self._added[scope.operation.label])
+            return cast(T, self._mock_results[scope.operation.label])
         return await super().run_in(scope, work)
 
-    async def report_usage(self, report: UsageReport) -> UsageAnswer:
+    async def report_usage(self, report: UsageReport) -> UsageResponse:
         return {"wait_ms": 0, "is_spent": False}
 
     @asynccontextmanager
@@ -153,16 +155,15 @@ class CheckAttempt(Attempt):
     ) -> AsyncIterator[tuple[Scope, Record]]:
         try:
             async with super().operation(operation, within) as (scope, record):
-                # Questions and calls only stop in `wait`, because they must first be compared with their
-                # records.
+                # Questions and calls only stop in `wait`, because they must first be compared with their records.
                 needs_stop = has_function(scope) or operation.kind in ("sleep", "event")
                 if needs_stop and not is_finished(record) and not self._may_pass(scope):
                     await self._stop(scope, Wait())
                 yield scope, record
         finally:
             # The operation that caused the fatal error is the first one to end after it.
-            if self.fault and not self.diverged:
-                self.diverged = operation
+            if self.fatal_error and not self.diverged_operation:
+                self.diverged_operation = operation
 
     async def wait(self, scope: Scope, wait: Wait, condition: Callable[[], object]) -> None:
         if self._may_pass(scope):
@@ -172,7 +173,7 @@ class CheckAttempt(Attempt):
 
     async def write(self, part: WorkerPart) -> None:
         if self.scope().is_replaying:
-            self.dropped.append(part)
+            self.dropped_parts.append(part)
         await super().write(part)
 
     @property
@@ -185,12 +186,12 @@ class CheckAttempt(Attempt):
         if scope.is_restored:
             # In a record from a checkpoint, only the end order shows that a call has ended.
             return operation.kind == "call" and scope.order is not None
-        is_added = operation.kind == "step" and operation.label in self._added
-        is_short = operation.kind == "sleep" and int(operation.digest or 0) <= _HOLD_SECONDS * 1000
+        is_added = operation.kind == "step" and operation.label in self._mock_results
+        is_short = operation.kind == "sleep" and int(operation.digest or 0) <= _LINGER_SECONDS * 1000
         return (is_added or is_short) and bool(self.unreached)
 
     async def _stop(self, scope: Scope, wait: Wait) -> None:
-        self._stops.append(scope)
+        self._stopped_scopes.append(scope)
         await super().wait(scope, wait, lambda: False)
 
     async def _handle(self, handler: Callable[[], Awaitable[Any]]) -> None:

@@ -28,9 +28,7 @@ class Check:
         self._slots = asyncio.Semaphore(_REPLAYS_AT_ONCE)
 
     async def run(self, apis: Sequence[ReadOnlyApi]) -> list[Object]:
-        """Returns each parked task that one of the API keys can replay, merged with the finding for that
-        task.
-        """
+        """Returns each parked task that one of the API keys can replay, merged with the finding for that task."""
         parked: dict[str, tuple[ReadOnlyApi, ParkedTask]] = {}
         try:
             for api in apis:
@@ -44,10 +42,16 @@ class Check:
     async def _check(self, api: ReadOnlyApi, task: ParkedTask) -> Finding:
         capability = task["capability"]
         version = task["version"]
-        alike = [served for served in self._registrations if served.serves(capability)]
-        serving = [served for served in alike if version in (None, served.version, *served.continues)]
+        same_capability = [
+            registration for registration in self._registrations if registration.serves(capability)
+        ]
+        serving = [
+            registration
+            for registration in same_capability
+            if version in (None, registration.version, *registration.continues)
+        ]
         if not serving:
-            return unserved(capability, version, bool(alike))
+            return unserved(capability, version, bool(same_capability))
 
         try:
             return await self._replay(api, task["id"], serving[0])
@@ -56,17 +60,16 @@ class Check:
         except InvalidRequest as error:
             return unreadable(error)
 
-    async def _replay(self, api: ReadOnlyApi, id: str, served: Registration) -> Finding:
+    async def _replay(self, api: ReadOnlyApi, id: str, registration: Registration) -> Finding:
         path = f"{path_of('tasks', id)}/replay"
         async with self._slots:
             claim: Assignment = await api.request("GET", path)
-            # A task without records starts from the beginning, so there is nothing to compare the handler
-            # with.
+            # A task without records starts from the beginning, so there is nothing to compare the handler with.
             if not claim.get("records") and not claim.get("checkpoint"):
                 return OK
             streamed = (await api.turn(id))["parts"]
             attempt = CheckAttempt(api, claim, self._added)
-            await attempt.start(lambda: call_handler(served, attempt))
+            await attempt.start(lambda: call_handler(registration, attempt))
             deadline = time.monotonic() + self._timeout_seconds
             await attempt.until_stopped(deadline)
 

@@ -1,21 +1,21 @@
-"""Examines a dry run that has stopped, and says what would go wrong with its task and what to do. It does no
-I/O.
-"""
+"""Examines a dry run that has stopped, and says what would go wrong with its task and what to do. It does no I/O."""
 
 from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Literal
 
 from .._messages.history import text_of
-from .._replay.records import ROOT, Record, state_of
+from .._replay.records import ROOT_KEY, Record, state_of
 from .._shared.errors import Conflict, Fatal, NotFound, ReplayDiverged, Retry, Unauthorized, Unavailable
 from .._shared.parts import Part
 from .attempt import CheckAttempt, has_function
 
 Verdict = Literal["ok", "diverges", "unchecked", "unserved", "resumed"]
 
-_NEW_VERSION = "Undo the change, or declare a new version and keep old workers until these tasks have ended."
-_BY_HAND = "Part of the handler was not checked. Review your changes to that part by hand."
+_NEW_VERSION_ADVICE = (
+    "Undo the change, or declare a new version and keep old workers until these tasks have ended."
+)
+_MANUAL_REVIEW_ADVICE = "Part of the handler was not checked. Review your changes to that part by hand."
 
 
 @dataclass(frozen=True)
@@ -54,23 +54,26 @@ def unreadable(error: BaseException) -> Finding:
 def judge(attempt: CheckAttempt, streamed: list[Part]) -> Finding:
     """Returns the finding for a dry run. `streamed` has the parts that are permanently in the task's stream."""
     unreached = attempt.unreached
-    if attempt.has_ended and not attempt.fault:
+    if attempt.has_ended and not attempt.fatal_error:
         return RESUMED
-    if error := attempt.fault or attempt.error:
+    if error := attempt.fatal_error or attempt.error:
         return _judge_error(attempt, error, unreached)
 
     if unreached and not attempt.has_stopped:
-        problem = f"The handler did not reach {_recorded(unreached[0])} in time."
+        problem = f"The handler did not reach {_describe_record(unreached[0])} in time."
         advice = "Move slow work into a step, or increase the timeout of the check."
         return Finding("unchecked", "timeout", unreached[0]["name"], problem, advice)
 
-    steps = [scope for scope in attempt.stops if has_function(scope) and scope.is_restored]
-    failed = [scope for scope in steps if attempt.stored[scope.key]["status"] not in ("running", "waiting")]
-    # Operations that began after a failed step can only be reached by running that step, so they were not
-    # skipped.
-    passed = [record for record in unreached if all(record.get("began", 0) < scope.began for scope in failed)]
-    if passed:
-        return _judge_passed(attempt, passed[0])
+    steps = [scope for scope in attempt.stopped_scopes if has_function(scope) and scope.is_restored]
+    failed = [
+        scope for scope in steps if attempt.stored_records[scope.key]["status"] not in ("running", "waiting")
+    ]
+    # Operations that began after a failed step can only be reached by running that step, so they were not skipped.
+    skipped = [
+        record for record in unreached if all(record.get("began", 0) < scope.began for scope in failed)
+    ]
+    if skipped:
+        return _judge_skipped(attempt, skipped[0])
 
     if error := _error_at_end(attempt):
         return _judge_error(attempt, error, unreached)
@@ -81,63 +84,69 @@ def judge(attempt: CheckAttempt, streamed: list[Part]) -> Finding:
         )
         advice = (
             "If the text varies from run to run, generate it inside a step. Otherwise, your code has "
-            f"changed. {_NEW_VERSION}"
+            f"changed. {_NEW_VERSION_ADVICE}"
         )
         return Finding("diverges", "output_differs", None, problem, advice)
 
-    hiding = failed if unreached else [scope for scope in steps if attempt.replay.records.inside(scope.key)]
-    if hiding:
-        outer = hiding[0].path[1].operation
+    unfinished = (
+        failed if unreached else [scope for scope in steps if attempt.replay.records.children_of(scope.key)]
+    )
+    if unfinished:
+        outer = unfinished[0].path[1].operation
         problem = (
-            f"The check stopped at the {_named(outer.kind, outer.label)}. That operation would have to "
+            f"The check stopped at the {_describe_operation(outer.kind, outer.label)}. That operation would have to "
             "run again, but the check only replays recorded results."
         )
-        return Finding("unchecked", "unfinished_step", outer.label, problem, _BY_HAND)
+        return Finding("unchecked", "unfinished_step", outer.label, problem, _MANUAL_REVIEW_ADVICE)
     return OK
 
 
-def _named(kind: str, name: str) -> str:
+def _describe_operation(kind: str, name: str) -> str:
     """Describes an operation. A sleep has no name, and a question without an id is named after its kind."""
     if name in ("", kind):
         return kind or "map"
     return f"{kind or 'map'} {name!r}"
 
 
-def _recorded(record: Record) -> str:
-    return f"the recorded {_named(record['kind'], record['name'])}"
+def _describe_record(record: Record) -> str:
+    return f"the recorded {_describe_operation(record['kind'], record['name'])}"
 
 
 def _judge_error(attempt: CheckAttempt, error: BaseException, unreached: list[Record]) -> Finding:
     if isinstance(error, ReplayDiverged):
         problem = f"The task would fail with replay_diverged: {error}."
-        step = attempt.diverged.label if attempt.diverged else None
-        return Finding("diverges", "replay_diverged", step, problem, _NEW_VERSION)
+        step = attempt.diverged_operation.label if attempt.diverged_operation else None
+        return Finding("diverges", "replay_diverged", step, problem, _NEW_VERSION_ADVICE)
     if isinstance(error, NotFound | Unauthorized | Conflict | Unavailable):
         return unreadable(error)
 
     step = unreached[0]["name"] if unreached else None
-    place = f"before {_recorded(unreached[0])}" if unreached else "after its recorded operations"
-    problem = f"The handler raises {type(error).__name__} {place}: {error}"
+    location = f"before {_describe_record(unreached[0])}" if unreached else "after its recorded operations"
+    problem = f"The handler raises {type(error).__name__} {location}: {error}"
     # A task that waits for its next try may have raised the same error with the old code.
-    is_new = unreached or attempt.stops or isinstance(error, Fatal)
+    is_new = unreached or attempt.stopped_scopes or isinstance(error, Fatal)
     if is_new and not isinstance(error, Retry):
-        return Finding("diverges", "raises", step, problem, _NEW_VERSION)
+        return Finding("diverges", "raises", step, problem, _NEW_VERSION_ADVICE)
     return Finding("unchecked", "raises", step, problem, "Check whether the old code raises the same error.")
 
 
-def _judge_passed(attempt: CheckAttempt, record: Record) -> Finding:
+def _judge_skipped(attempt: CheckAttempt, record: Record) -> Finding:
     """Returns the finding for a record that the replay has skipped."""
-    recorded = _recorded(record)
+    recorded = _describe_record(record)
     step = record["name"]
     if attempt.has_returned:
-        return Finding("diverges", "ends_early", step, f"The handler ends before {recorded}.", _NEW_VERSION)
+        return Finding(
+            "diverges", "ends_early", step, f"The handler ends before {recorded}.", _NEW_VERSION_ADVICE
+        )
 
-    new = next((outer for scope in attempt.stops for outer in scope.path[1:] if not outer.is_restored), None)
-    if not new:
-        return Finding("diverges", "left_behind", step, f"The handler skips {recorded}.", _NEW_VERSION)
-    kind = new.operation.kind
-    name = new.operation.label
-    problem = f"The handler reaches a new {_named(kind, name)} before {recorded}"
+    new_scope = next(
+        (outer for scope in attempt.stopped_scopes for outer in scope.path[1:] if not outer.is_restored), None
+    )
+    if not new_scope:
+        return Finding("diverges", "left_behind", step, f"The handler skips {recorded}.", _NEW_VERSION_ADVICE)
+    kind = new_scope.operation.kind
+    name = new_scope.operation.label
+    problem = f"The handler reaches a new {_describe_operation(kind, name)} before {recorded}"
     if kind == "step":
         advice = (
             "If you renamed the step, set `formerly` to its former name so that it does not run again. If "
@@ -146,10 +155,14 @@ def _judge_passed(attempt: CheckAttempt, record: Record) -> Finding:
         return Finding("diverges", "new_step", step, f"{problem}.", advice)
     if _error_at_end(attempt):
         problem += ", and would fail with replay_diverged."
-        return Finding("diverges", "replay_diverged", step, problem, _NEW_VERSION)
+        return Finding("diverges", "replay_diverged", step, problem, _NEW_VERSION_ADVICE)
 
     return Finding(
-        "diverges", "left_behind", step, f"{problem}, so the recorded operation may run again.", _NEW_VERSION
+        "diverges",
+        "left_behind",
+        step,
+        f"{problem}, so the recorded operation may run again.",
+        _NEW_VERSION_ADVICE,
     )
 
 
@@ -161,7 +174,7 @@ def _error_at_end(attempt: CheckAttempt) -> ReplayDiverged | None:
     try:
         if attempt.has_returned:
             attempt.replay.check_output(attempt.replay.root)
-        elif not any(map(has_function, attempt.stops)):
+        elif not any(map(has_function, attempt.stopped_scopes)):
             attempt.replay.check_waits()
     except ReplayDiverged as error:
         return error
@@ -169,20 +182,21 @@ def _error_at_end(attempt: CheckAttempt) -> ReplayDiverged | None:
 
 
 def _has_same_text(attempt: CheckAttempt, streamed: str) -> bool:
-    """Returns whether the stream has the handler's own text in order, and the records account for the rest of
-    it.
-    """
-    at = 0
+    """Returns whether the stream has the handler's own text in order, and the records account for the rest of it."""
+    offset = 0
     # Parts with an id are skipped, because the stream merges them into the first part with that id.
-    for piece in (text_of([part]) for part in attempt.dropped if "id" not in part):
-        if (found := streamed.find(piece, at)) < 0:
+    for piece in (text_of([part]) for part in attempt.dropped_parts if "id" not in part):
+        if (found := streamed.find(piece, offset)) < 0:
             return False
-        at = found + len(piece)
-    if not _have_all_output(attempt.stored.values()):
+        offset = found + len(piece)
+    if not _have_all_output(attempt.stored_records.values()):
         return True
-    records = [attempt.stored.get(record["key"], {}) for record in attempt.replay.records.inside(ROOT)]
-    of_steps = [part for record in records if "marks" in record for part in record.get("output", [])]
-    return len(text_of([*attempt.dropped, *of_steps])) == len(streamed)
+    records = [
+        attempt.stored_records.get(record["key"], {})
+        for record in attempt.replay.records.children_of(ROOT_KEY)
+    ]
+    step_parts = [part for record in records if "marks" in record for part in record.get("output", [])]
+    return len(text_of([*attempt.dropped_parts, *step_parts])) == len(streamed)
 
 
 def _have_all_output(records: Iterable[Record]) -> bool:
@@ -192,12 +206,12 @@ def _have_all_output(records: Iterable[Record]) -> bool:
     checkpoint.
     """
 
-    def has_all(record: Record) -> bool:
+    def has_all_output(record: Record) -> bool:
         if record["kind"] == "call":
             return not (state_of(record).get("relayed") or state_of(record).get("output_omitted"))
         if record["kind"] != "step":
             return record["kind"] not in ("handler", "race")
-        is_whole = "digest" in record and not state_of(record).get("output_omitted")
-        return is_whole and record["status"] == "completed" and record.get("tries") == 1
+        is_complete = "digest" in record and not state_of(record).get("output_omitted")
+        return is_complete and record["status"] == "completed" and record.get("tries") == 1
 
-    return all(map(has_all, records))
+    return all(map(has_all_output, records))

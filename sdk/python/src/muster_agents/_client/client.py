@@ -71,7 +71,7 @@ class AsyncTaskHandle(Generic[Output]):
         yielded_seq = 0
         first_text_seq = math.inf
         # Stored parts are buffered until all of them are read, because a restart among them may discard some.
-        held: list[Part] = []
+        buffered: list[Part] = []
 
         async with aclosing(self._api.events(f"{self._path}/stream?parts=true", "0")) as events:
             async for name, data in events:
@@ -85,13 +85,15 @@ class AsyncTaskHandle(Generic[Output]):
                 elif name == "stream.restart" and "restored" in data:
                     if yielded_seq > 0:
                         yield {"type": "restart", "keep_seq": 0, "restored": True}
-                    held = []
+                    buffered = []
                     yielded_seq = 0
                     first_text_seq = math.inf
                 elif name == "stream.restart":
                     keep_seq = data["keep_seq"]
-                    held = [
-                        part for part in held if part["seq"] <= keep_seq or part["type"] in ("wait", "answer")
+                    buffered = [
+                        part
+                        for part in buffered
+                        if part["seq"] <= keep_seq or part["type"] in ("wait", "answer")
                     ]
                     if first_text_seq > keep_seq:
                         first_text_seq = math.inf
@@ -99,13 +101,13 @@ class AsyncTaskHandle(Generic[Output]):
                         yielded_seq = keep_seq
                         yield {"type": "restart", "keep_seq": keep_seq}
                 elif name == "stream.chunk":
-                    held.append(part_of_chunk(data))
-                    if _is_answer_text(held[-1]):
+                    buffered.append(part_of_chunk(data))
+                    if _is_answer_text(buffered[-1]):
                         first_text_seq = min(first_text_seq, data["seq"])
                     if data["seq"] >= stored_seq:
-                        for part in held:
+                        for part in buffered:
                             yield part
-                        held = []
+                        buffered = []
                         yielded_seq = data["seq"]
                 elif name == "stream.error":
                     raise TaskFailed.of(data["error"])
@@ -224,7 +226,7 @@ class AsyncTaskHandle(Generic[Output]):
         return await self._api.items(f"{self._path}/steps")
 
 
-def _handle_of(
+def _new_handle(
     api: Api, task: TaskView, options: Mapping[str, Any], task_type: TaskType | None
 ) -> AsyncTaskHandle:
     # If the library generated the key, the task can only have existed because this very request was retried.
@@ -289,7 +291,7 @@ class AsyncConversation:
     ) -> AsyncTaskHandle:
         body = await with_provider_id(self._api, turn_request(field, message, target, options))
         turn = await self._api.request("POST", f"{self._path}/turns", body, external_client=self._user)
-        return _handle_of(self._api, turn, options, None if target is None else resolve(target)[1])
+        return _new_handle(self._api, turn, options, None if target is None else resolve(target)[1])
 
     async def turns(self) -> list[Object]:
         """Returns all turns, oldest first. The list is empty if no message has been sent yet."""
@@ -310,10 +312,10 @@ class AsyncConversation:
         """
         attachments = Attachments(Transfers(self._api), files)
         turns = await self._turns("reference")
-        seen: list[Turn] = [
+        visible: list[Turn] = [
             {**turn, "message": None} if turn.get("is_instruction") else turn for turn in turns
         ]
-        return History.of(await attachments.load_turns(seen))
+        return History.of(await attachments.load_turns(visible))
 
     async def rename(self, title: str) -> None:
         """Sets the title of the conversation. A title can have at most 200 characters."""
@@ -386,13 +388,15 @@ class AsyncClient(MarketplaceClient):
         callee = callee_of(target, options)
         name = callee.name
         task_type = callee.task_type
-        given = callee.options
+        task_options = callee.options
         if conversation is not None:
-            return await self.conversation(conversation, user).send(input, task_type or name, **given)
-        form = encode_input(task_type, input) if task_type else to_json(input)
-        body = task_request(name, form, {"external_client": user, **given}, is_typed=bool(task_type))
+            return await self.conversation(conversation, user).send(input, task_type or name, **task_options)
+        encoded = encode_input(task_type, input) if task_type else to_json(input)
+        body = task_request(
+            name, encoded, {"external_client": user, **task_options}, is_typed=bool(task_type)
+        )
         task = await self._api.request("POST", "/api/v1/tasks", await with_provider_id(self._api, body))
-        return _handle_of(self._api, task, options, task_type)
+        return _new_handle(self._api, task, options, task_type)
 
     def task(self, id: str, target: Typed[Input, Output] | None = None) -> AsyncTaskHandle[Output]:
         """Returns a handle for an existing task.
@@ -457,7 +461,7 @@ class AsyncClient(MarketplaceClient):
 
         Set `descendants` to include child tasks at any depth.
         """
-        query = selection.fields_of(filter)
+        query = selection.filter_fields(filter)
         return await self._api.items("/api/v1/tasks", limit, **query, descendants=descendants or None)
 
     async def questions(self, **filter: Unpack[QuestionFilter]) -> list[OpenQuestion]:
@@ -469,7 +473,7 @@ class AsyncClient(MarketplaceClient):
         The list includes questions from this client's tasks and from their descendants. The questions of the newest
         task come first.
         """
-        query = selection.fields_of(filter, QuestionFilter.__optional_keys__)
+        query = selection.filter_fields(filter, QuestionFilter.__optional_keys__)
         return await self._api.items("/api/v1/questions", **query)
 
     async def bulk(
@@ -595,7 +599,7 @@ class AsyncClient(MarketplaceClient):
         form `{at, value, amounts}`. Here, the `at` field is the start of the day. The `value` field is the
         organisation, such as "acme". The `amounts` field contains the usage.
         """
-        fields = selection.fields_of(query, UsageQuery.__optional_keys__)
+        fields = selection.filter_fields(query, UsageQuery.__optional_keys__)
         return list(await self._api.request("GET", "/api/v1/usage", **fields))
 
     async def user_token(

@@ -1,6 +1,4 @@
-"""Turns the presence events of the `agents:discovery` channel into one change for each agent that comes or
-goes.
-"""
+"""Turns the presence events of the `agents:discovery` channel into one change for each agent that comes or goes."""
 
 import asyncio
 from collections.abc import AsyncGenerator
@@ -66,8 +64,10 @@ async def watch_agents(api: Api, capability: str | None) -> AsyncGenerator[Agent
         for change in presence.apply(event, payload):
             changes.put_nowait(change)
 
-    view = {} if capability is None else {"presence": {"capability": capability}}
-    running = asyncio.create_task(Channel(api, "/socket", "agents:discovery", view).run(None, on_event))
+    join_parameters = {} if capability is None else {"presence": {"capability": capability}}
+    running = asyncio.create_task(
+        Channel(api, "/socket", "agents:discovery", join_parameters).run(None, on_event)
+    )
     running.add_done_callback(lambda _: changes.put_nowait(None))
 
     try:

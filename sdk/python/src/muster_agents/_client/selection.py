@@ -102,9 +102,9 @@ def _filter_text(value: Any) -> str:
     return as_text(to_json(value.astimezone() if isinstance(value, datetime) else value))
 
 
-def fields_of(given: Mapping[str, Any], names: Container[str] = TaskFilter.__optional_keys__) -> Object:
+def filter_fields(filters: Mapping[str, Any], names: Container[str] = TaskFilter.__optional_keys__) -> Object:
     fields = {}
-    for name, value in given.items():
+    for name, value in filters.items():
         # Silently dropping an unknown name or a None would select more tasks than the caller meant.
         if name not in names or value is None:
             raise TypeError(
@@ -118,11 +118,11 @@ def fields_of(given: Mapping[str, Any], names: Container[str] = TaskFilter.__opt
 async def bulk(
     api: Api,
     action: Object,
-    given: Mapping[str, Any],
+    filters: Mapping[str, Any],
     dry_run: bool,
     on_progress: Callable[[BulkResult], object] | None,
 ) -> BulkResult:
-    request = {**action, **fields_of(given), "dry_run": dry_run}
+    request = {**action, **filter_fields(filters), "dry_run": dry_run}
     result = None
     while True:
         page = await api.request("POST", "/api/v1/tasks/bulk", request)
@@ -136,27 +136,27 @@ async def bulk(
 
 
 def event_request(name: str, body: Any, key: str | None) -> Object:
-    """Builds the request for an event. If the caller passes no key, a random one makes the library's retries
-    safe.
-    """
+    """Builds the request for an event. If the caller passes no key, a random one makes the library's retries safe."""
     return {"name": name, "body": to_json(body), "key": key or uuid.uuid4().hex}
 
 
 async def notify(api: Api, tags: Tags, event: Object) -> int:
     request = {**event, "tags": to_json(dict(tags))}
     count = 0
-    refused = []
+    rejections = []
     while True:
         page = await api.request("POST", "/api/v1/events", request)
         count += int(page["tasks"])
-        refused += page["refused"]
+        rejections += page["refused"]
         request["cursor"] = page["cursor"]
         if not page["cursor"]:
             break
 
-    if refused:
-        message = f"{count} tasks received the event, but {len(refused)} rejected it: {refused[0]['message']}"
-        raise Conflict(message, refused[0]["code"], {"refused": refused})
+    if rejections:
+        message = (
+            f"{count} tasks received the event, but {len(rejections)} rejected it: {rejections[0]['message']}"
+        )
+        raise Conflict(message, rejections[0]["code"], {"refused": rejections})
     return count
 
 

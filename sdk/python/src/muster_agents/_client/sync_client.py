@@ -1,6 +1,4 @@
-"""The synchronous client. It runs `AsyncClient` in a background thread, and shares that class's
-documentation.
-"""
+"""The synchronous client. It runs `AsyncClient` in a background thread, and shares that class's documentation."""
 
 from __future__ import annotations
 
@@ -250,10 +248,10 @@ class Client:
         **filter: Unpack[TaskFilter],
     ) -> BulkResult:
         """`on_progress` runs in the client's background thread, so it must not call any `Client` method."""
-        acting = self._client.bulk(
+        request = self._client.bulk(
             action, question=question, value=value, dry_run=dry_run, on_progress=on_progress, **filter
         )
-        return block_on(_loop(), acting)
+        return block_on(_loop(), request)
 
     def notify(self, tags: Tags, name: str, body: Any = None, *, key: str | None = None) -> int:
         return block_on(_loop(), self._client.notify(tags, name, body, key=key))
@@ -277,10 +275,8 @@ class Client:
         user: str | None = None,
         **options: Unpack[ScheduleOptions],
     ) -> Object:
-        declaring = self._client.schedule(
-            name, target, input, conversation=conversation, user=user, **options
-        )
-        return block_on(_loop(), declaring)
+        request = self._client.schedule(name, target, input, conversation=conversation, user=user, **options)
+        return block_on(_loop(), request)
 
     def schedules(self, *, user: str | None = None) -> list[Object]:
         return block_on(_loop(), self._client.schedules(user=user))

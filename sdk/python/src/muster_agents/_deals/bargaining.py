@@ -43,7 +43,7 @@ class Offers:
     is_signed: bool = True
 
     @staticmethod
-    def of(negotiation: Negotiation) -> "Offers":
+    def from_negotiation(negotiation: Negotiation) -> "Offers":
         offers = negotiation["offers"]
         buyer = [offer for offer in offers if offer["agent_id"] == negotiation["client_agent_id"]]
         seller = [offer for offer in offers if offer["agent_id"] == negotiation["provider_agent_id"]]

@@ -6,7 +6,7 @@ import re
 from .._shared.errors import MusterError
 
 
-def _seed_of(text: str) -> bytes:
+def _decode_seed(text: str) -> bytes:
     if re.fullmatch("[0-9a-fA-F]{64}", text):
         return bytes.fromhex(text)
     if re.fullmatch("[A-Za-z0-9+/_-]{43}=?", text):
@@ -27,7 +27,7 @@ class SigningKey:
                 "'muster-agents[signing]'."
             )
             raise MusterError(message, "no_signing_key") from None
-        self._private = Ed25519PrivateKey.from_private_bytes(_seed_of(seed.strip()))
+        self._private = Ed25519PrivateKey.from_private_bytes(_decode_seed(seed.strip()))
         self.public_key = base64.b64encode(self._private.public_key().public_bytes_raw()).decode()
 
     def sign(self, statement: str) -> str:

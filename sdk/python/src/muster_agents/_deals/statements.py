@@ -1,6 +1,4 @@
-"""Builds the texts that agents sign, as docs/signing.md defines them. The library never signs text from a
-server.
-"""
+"""Builds the texts that agents sign, as docs/signing.md defines them. The library never signs text from a server."""
 
 import hashlib
 import json
@@ -38,9 +36,7 @@ def canonical_json(value: object) -> str:
 
 
 def _number(value: float) -> str:
-    """Formats a number as JavaScript does. Python chooses the same digits, but switches to exponents at other
-    sizes.
-    """
+    """Formats a number as JavaScript does. Python chooses the same digits, but switches to exponents at other sizes."""
     if value == 0:
         return "0"
     return format(Decimal(repr(value)), "f" if 1e-6 <= abs(value) < 1e21 else "e").removesuffix(".0")

@@ -6,7 +6,7 @@ from contextvars import ContextVar
 from typing import cast
 
 from .._attempt.attempt import Attempt
-from .._operations.questions import formerly_asked_client, whole_answer
+from .._operations.questions import ask_for_answer_part, formerly_asked_client
 from .._shared.documents import Question
 from .._shared.values import without_none
 from .._worker.task import Respondent
@@ -32,12 +32,10 @@ async def ask_approval(
 ) -> tuple[bool, str | None]:
     """Asks the same question as `task.approve`, and also returns the reason that the person gave."""
     question = without_none(kind="approval", prompt=prompt, to=to, call=call)
-    answer = await whole_answer(attempt, id, cast(Question, question), None)
+    answer = await ask_for_answer_part(attempt, id, cast(Question, question), None)
     return answer.get("value") is True, answer.get("reason") or None
 
 
 def denial_message(reason: str) -> str:
-    """Explains a denial to the model. A bare reason, such as "Already refunded", could pass for the tool's
-    result.
-    """
+    """Explains a denial to the model. A bare reason, such as "Already refunded", could pass for the tool's result."""
     return f"The tool call was denied. Reason: {reason}"

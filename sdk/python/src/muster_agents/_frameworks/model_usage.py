@@ -46,9 +46,9 @@ class ModelMeter:
         """Waits for capacity for one request. Call this first in the request's step."""
         await meters.acquire(self.attempt, {"requests": 1})
 
-    async def acquire_in_place(self) -> None:
+    async def acquire_mid_step(self) -> None:
         """Like `acquire`, for a request in the middle of a step or a LangGraph node."""
-        await meters.acquire_in_place(self.attempt, {"requests": 1})
+        await meters.acquire_mid_step(self.attempt, {"requests": 1})
 
     async def report(self, model: str | None, usage: ModelUsage | None, requests: int = 0) -> None:
         """Reports tokens and cost. `requests` counts the requests that were sent without calling `acquire`."""
@@ -60,12 +60,12 @@ class ModelMeter:
                 amounts["cost"] = self._cost_of(model, usage)
             except Exception as error:
                 # The error is not raised, because a framework might swallow it or pay for the request again.
-                await meters.count(self.attempt, amounts)
+                await meters.count_usage(self.attempt, amounts)
                 self.attempt.fail_with(
                     Fatal(f"the `cost` function failed for {_describe_model(model)}: {error!r}")
                 )
                 return
-        await meters.count(self.attempt, amounts)
+        await meters.count_usage(self.attempt, amounts)
 
     def _cost_of(self, model: str | None, usage: ModelUsage) -> Amount | None:
         amount = self.cost(model, usage) if self.cost else None
@@ -89,7 +89,7 @@ def metering(attempt: Attempt, cost: Cost | None) -> Iterator[None]:
         current_meter.reset(token)
 
 
-def stated_usage(
+def normalized_usage(
     input: int | None,
     output: int | None,
     *,
@@ -110,14 +110,18 @@ def stated_usage(
 
     # Some providers bill reasoning without counting it as output. Their total includes it.
     if total:
-        hidden = max(0, total - input - output)
+        uncounted_reasoning = max(0, total - input - output)
+    elif reasoning > output:
+        uncounted_reasoning = reasoning
     else:
-        hidden = reasoning if reasoning > output else 0
-    usage = ModelUsage(input, output + hidden, cached or 0, cache_write or 0, reasoning or hidden)
+        uncounted_reasoning = 0
+    usage = ModelUsage(
+        input, output + uncounted_reasoning, cached or 0, cache_write or 0, reasoning or uncounted_reasoning
+    )
     return usage if usage.input_tokens or usage.output_tokens else None
 
 
-def openai_usage(stated: Any) -> ModelUsage | None:
+def openai_usage(reported: Any) -> ModelUsage | None:
     """Parses the usage of a chat completion or of the Responses API, which can be an object or a dict."""
 
     def field(owner: Any, *names: str) -> Any:
@@ -126,17 +130,17 @@ def openai_usage(stated: Any) -> ModelUsage | None:
         )
         return next(filter(None, values), None)
 
-    if not stated:
+    if not reported:
         return None
-    of_input = field(stated, "prompt_tokens_details", "input_tokens_details")
-    of_output = field(stated, "completion_tokens_details", "output_tokens_details")
-    return stated_usage(
-        field(stated, "prompt_tokens", "input_tokens"),
-        field(stated, "completion_tokens", "output_tokens"),
-        total=field(stated, "total_tokens"),
-        cached=field(of_input, *CACHED_FIELDS) or field(stated, *CACHED_FIELDS),
-        cache_write=field(of_input, *CACHE_WRITE_FIELDS) or field(stated, *CACHE_WRITE_FIELDS),
-        reasoning=field(of_output, "reasoning_tokens") or field(stated, "reasoning_tokens"),
+    input_details = field(reported, "prompt_tokens_details", "input_tokens_details")
+    output_details = field(reported, "completion_tokens_details", "output_tokens_details")
+    return normalized_usage(
+        field(reported, "prompt_tokens", "input_tokens"),
+        field(reported, "completion_tokens", "output_tokens"),
+        total=field(reported, "total_tokens"),
+        cached=field(input_details, *CACHED_FIELDS) or field(reported, *CACHED_FIELDS),
+        cache_write=field(input_details, *CACHE_WRITE_FIELDS) or field(reported, *CACHE_WRITE_FIELDS),
+        reasoning=field(output_details, "reasoning_tokens") or field(reported, "reasoning_tokens"),
     )
 
 
@@ -145,7 +149,7 @@ def _describe_model(name: str | None) -> str:
 
 
 @functools.cache
-def warn_of_unstated_usage(model: str | None) -> None:
+def warn_of_missing_usage(model: str | None) -> None:
     log.warning(
         "%s reported no usage, so its tokens and cost do not count towards any budget", _describe_model(model)
     )

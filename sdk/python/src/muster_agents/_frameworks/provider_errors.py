@@ -16,22 +16,24 @@ _TEMPORARY_STATUSES = (408, 409, 424, 425, 429, 498, 499)
 _RETRY_AFTER_MS_MAX = 600_000
 
 
-def decide_retry(error: Exception, is_of_model: Callable[[BaseException], bool]) -> None:
-    """Makes the error that ended a run `Fatal` if it is permanent, or a `Retry` if the provider has given a
-    delay.
+def decide_retry(error: Exception, is_model_error: Callable[[BaseException], bool]) -> None:
+    """Makes the error that ended a run `Fatal` if it is permanent, or a `Retry` if the provider has given a delay.
 
     Call this only after the run has ended, so that the framework's own fallbacks and error handlers come
     first.
     """
-    cause = next(filter(is_of_model, causes_of(error)), None)
+    cause = next(filter(is_model_error, causes_of(error)), None)
     if not cause or isinstance(error, Fatal | Retry):
         return
     if is_permanent(cause):
         make_fatal(error)
     elif (after_ms := _retry_after_ms(_headers_of(cause))) > 0:
-        own = type(error)
-        fields = {"__module__": own.__module__, "after_ms": int(min(after_ms, _RETRY_AFTER_MS_MAX))}
-        error.__class__ = type(own.__name__, (own, Retry), fields)
+        original_class = type(error)
+        fields = {
+            "__module__": original_class.__module__,
+            "after_ms": int(min(after_ms, _RETRY_AFTER_MS_MAX)),
+        }
+        error.__class__ = type(original_class.__name__, (original_class, Retry), fields)
 
 
 def causes_of(error: BaseException) -> list[BaseException]:

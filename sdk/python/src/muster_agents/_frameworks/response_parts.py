@@ -12,7 +12,7 @@ from .._shared.values import Object
 # This leaves some of the server's nesting limit for the part and the request around a value.
 _LEVELS_MAX = 50
 
-CUT_ARGUMENTS = "{"
+TRUNCATED_ARGUMENTS = "{"
 """The arguments for a call that was cut off before they began. Empty arguments would run the tool with defaults."""
 
 
@@ -35,8 +35,9 @@ class Phases:
 
 
 def call_part(id: str, name: str, arguments: str) -> WorkerPart:
-    """Builds a complete tool call. Without `done`, a later call that reuses the id would be read as its
-    continuation.
+    """Builds a complete tool call.
+
+    Without `done`, a later call that reuses the id would be read as its continuation.
     """
     return {"type": "tool_call", "id": id, "name": name, "arguments": arguments, "done": True}
 
@@ -53,9 +54,7 @@ def annotation_part(annotation: Object) -> WorkerPart:
 def citation_part(
     url: str | None, title: str | None, file_id: str | None, span: tuple[Any, Any]
 ) -> WorkerPart:
-    """Builds a citation of a URL, or else of a document. `span` has the start and end of the citing text, if
-    known.
-    """
+    """Builds a citation of a URL, or else of a document. `span` has the start and end of the citing text, if known."""
     start = span[0] or 0
     end = span[1] or 0
     if url:
@@ -69,14 +68,12 @@ def citation_part(
 
 def finish_parts(reason: str | None) -> list[WorkerPart]:
     """Returns a part that tells clients that the provider has truncated the answer, if it has."""
-    is_short = reason in ("length", "content_filter")
-    return [{"type": "raw", "protocol": "openai", "event": {"finish_reason": reason}}] if is_short else []
+    is_truncated = reason in ("length", "content_filter")
+    return [{"type": "raw", "protocol": "openai", "event": {"finish_reason": reason}}] if is_truncated else []
 
 
 def displayable(value: Any, levels: int = _LEVELS_MAX) -> Any:
-    """Replaces values that a part cannot contain with text, so that displaying a result never fails a
-    finished tool.
-    """
+    """Replaces values that a part cannot contain with text, so that displaying a result never fails a finished tool."""
     if isinstance(value, dict) and levels:
         return {str(name): displayable(item, levels - 1) for name, item in value.items()}
     if isinstance(value, list | tuple) and levels:

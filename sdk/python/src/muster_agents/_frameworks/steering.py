@@ -20,16 +20,13 @@ async def reserve_messages(attempt: Attempt) -> list[MessagePart]:
 
 
 def joined_text(parts: list[MessagePart]) -> str:
-    """Joins messages as the server does for a new turn. Blank ones are dropped, because providers reject
-    them.
-    """
+    """Joins messages as the server does for a new turn. Blank ones are dropped, because providers reject them."""
     return "\n\n".join(part["text"] for part in parts if part["text"].strip())
 
 
 async def take_steering(attempt: Attempt) -> str:
     """Runs as the steering step. Returns the text of the new messages, which is empty if there are none."""
-    # If a deployment has just enabled steering, the next request may be a recorded one, which no model sees
-    # again.
+    # If a deployment has just enabled steering, the next request may be a recorded one, which no model sees again.
     if any(scope.is_replaying for scope in attempt.scope().path):
         return ""
     parts = await reserve_messages(attempt)

@@ -26,7 +26,7 @@ _SYSTEM_ROLES = ("system", "developer")
 _CALL_ID = re.compile(r"[A-Za-z0-9_-]{1,40}")
 _NAME_CHARS_MAX = 64
 # In a suspect message, a longer text is shortened. The limit is in characters, or in bytes for a file.
-_HARMLESS_LENGTH_MAX = 32 * 1024
+_SUSPECT_LENGTH_MAX = 32 * 1024
 # Matches any character that is not white space in Python, TypeScript or Rust.
 _VISIBLE = re.compile(r"[^\s\ufeff]")
 
@@ -100,55 +100,56 @@ def exchanges_of(
     messages: list[Object], suits: Callable[[File], bool], is_older: bool = False
 ) -> list[Exchange]:
     """Converts messages into exchanges. A file for which `suits` returns false is replaced with text."""
-    reader = _Reader(suits, is_older)
-    for place, message in enumerate(messages, 1):
-        reader.read(message, is_last=place == len(messages))
+    reader = _ExchangeBuilder(suits, is_older)
+    for number, message in enumerate(messages, 1):
+        reader.read(message, is_last=number == len(messages))
 
-    said = [exchange for exchange in reader.exchanges if exchange.role == "user" or not exchange.is_empty]
-    if not said:
+    exchanges = [
+        exchange for exchange in reader.exchanges if exchange.role == "user" or not exchange.is_empty
+    ]
+    if not exchanges:
         return []
 
-    system = [exchange for exchange in said if exchange.role in _SYSTEM_ROLES]
+    system = [exchange for exchange in exchanges if exchange.role in _SYSTEM_ROLES]
     for later in system[1:]:
         system[0].extend(later)
-    others = [exchange for exchange in said if exchange.role not in _SYSTEM_ROLES]
+    others = [exchange for exchange in exchanges if exchange.role not in _SYSTEM_ROLES]
     return system[:1] + _alternating(others)
 
 
 def _alternating(exchanges: list[Exchange]) -> list[Exchange]:
-    listed = [Exchange("user")]
+    result = [Exchange("user")]
     for exchange in exchanges:
-        if listed[-1].calls and exchange.role == "user":
-            listed.append(Exchange("assistant", [_NO_ANSWER]))
-        if listed[-1].role == exchange.role and not listed[-1].calls:
-            listed[-1].extend(exchange)
+        if result[-1].calls and exchange.role == "user":
+            result.append(Exchange("assistant", [_NO_ANSWER]))
+        if result[-1].role == exchange.role and not result[-1].calls:
+            result[-1].extend(exchange)
         else:
-            listed.append(exchange)
-    return [Exchange("user", [NO_MESSAGE]) if exchange.is_empty else exchange for exchange in listed]
+            result.append(exchange)
+    return [Exchange("user", [NO_MESSAGE]) if exchange.is_empty else exchange for exchange in result]
 
 
-class _Reader:
+class _ExchangeBuilder:
     """Splits messages into exchanges, and attaches each tool result to its call."""
 
     def __init__(self, suits: Callable[[File], bool], is_older: bool) -> None:
         self.exchanges: list[Exchange] = []
         self._suits = suits
-        self._is_older = is_older
+        self._is_legacy = is_older
         # Whether the last exchange belongs to the message being read, and whether more text continues its
         # last paragraph.
         self._is_open = False
         self._is_in_text = False
         self._is_suspect = False
-        # For each call id in the history, the newest exchange with that id. Some models reuse ids in every
-        # reply.
+        # For each call id in the history, the newest exchange with that id. Some models reuse ids in every reply.
         self._callers: dict[str, Exchange] = {}
         # The ids of the tool calls that the client was asked to run, by question id.
-        self._asked: dict[str, str] = {}
+        self._client_calls: dict[str, str] = {}
         # The ids of the tool calls that need approval, by question id.
         self._approvals: dict[str, str] = {}
         # The reasons for which calls were denied, by call id.
-        self._reasons: dict[str, str] = {}
-        self._ids: set[str] = set()
+        self._denial_reasons: dict[str, str] = {}
+        self._used_call_ids: set[str] = set()
 
     def read(self, message: Object, is_last: bool) -> None:
         role = message["role"] if message["role"] in (*_SYSTEM_ROLES, "assistant", "tool") else "user"
@@ -163,8 +164,7 @@ class _Reader:
 
         if role == "tool" and message["text"]:
             self._add_result("", {"output": message["text"]})
-        # Only calls without a result stay open, because a later message may add a result but must not replace
-        # one.
+        # Only calls without a result stay open, because a later message may add a result but must not replace one.
         self._callers = {
             id: caller
             for id, caller in self._callers.items()
@@ -181,30 +181,30 @@ class _Reader:
         elif part["type"] == "file":
             file = File.of(part, is_last)
             if self._is_suspect:
-                self._exchange(role).paragraphs.append(
-                    file.as_text(_HARMLESS_LENGTH_MAX, is_older=self._is_older)
+                self._exchange_for_content(role).paragraphs.append(
+                    file.as_text(_SUSPECT_LENGTH_MAX, is_older=self._is_legacy)
                 )
                 self._is_in_text = False
             elif role == "user" and self._suits(file):
-                self._exchange(role).files.append(file)
+                self._exchange_for_content(role).files.append(file)
                 self._is_in_text = False
             else:
-                self._add_paragraph(role, file.as_text(is_older=self._is_older))
+                self._add_paragraph(role, file.as_text(is_older=self._is_legacy))
         elif part["type"] == "reasoning" and role == "assistant":
-            self._exchange(role).reasoning.add(part)
+            self._exchange_for_content(role).reasoning.add(part)
         elif part["type"] == "raw" and role == "user" and part["protocol"] in ("openai", "ag-ui"):
             # These protocol endpoints store an attachment without a URL as a raw part.
             self._add_paragraph(role, "[Attachment, not shown]")
         elif part["type"] == "raw" and role == "assistant" and part["protocol"] == "openai":
             delta = object_at(part, "event", "delta")
             if is_reasoning(delta):
-                self._reply().reasoning.deltas.append(delta)
+                self._exchange_for_call().reasoning.deltas.append(delta)
 
     def _read_tools(self, part: Part) -> None:
         if part["type"] == "tool_call":
             self._add_call(part)
         elif part["type"] == "tool_result":
-            reason = None if self._is_older else self._reasons.pop(part["call"], None)
+            reason = None if self._is_legacy else self._denial_reasons.pop(part["call"], None)
             self._add_result(
                 part["call"], {"error": f"denied: {reason}"} if reason and part.get("denied") else part
             )
@@ -215,17 +215,20 @@ class _Reader:
                 kind = question.get("kind")
                 is_own = kind in ("tool", "approval") and question.get("task_id") is None
                 if is_own and isinstance(id, str) and isinstance(call, str):
-                    calls_by_question = self._asked if kind == "tool" else self._approvals
+                    calls_by_question = self._client_calls if kind == "tool" else self._approvals
                     calls_by_question[id] = call
-        elif part["type"] == "answer" and isinstance(asked := part.get("question"), str):
-            if asked in self._asked:
+        elif part["type"] == "answer" and isinstance(question_id := part.get("question"), str):
+            if question_id in self._client_calls:
                 self._add_result(
-                    self._asked.pop(asked), {"output": part.get("value"), "error": part.get("error")}
+                    self._client_calls.pop(question_id),
+                    {"output": part.get("value"), "error": part.get("error")},
                 )
-            if (call := self._approvals.pop(asked, None)) is not None and isinstance(part.get("reason"), str):
-                self._reasons[call] = part["reason"]
+            if (call := self._approvals.pop(question_id, None)) is not None and isinstance(
+                part.get("reason"), str
+            ):
+                self._denial_reasons[call] = part["reason"]
 
-    def _last(self, role: str) -> Exchange | None:
+    def _open_exchange(self, role: str) -> Exchange | None:
         return self.exchanges[-1] if self._is_open and self.exchanges[-1].role == role else None
 
     def _begin(self, role: str) -> Exchange:
@@ -234,60 +237,57 @@ class _Reader:
         self._is_in_text = False
         return self.exchanges[-1]
 
-    def _exchange(self, role: str) -> Exchange:
-        """Returns the exchange to add content to. Providers require the content to come before the tool
-        calls.
-        """
-        last = self._last(role)
+    def _exchange_for_content(self, role: str) -> Exchange:
+        """Returns the exchange to add content to. Providers require the content to come before the tool calls."""
+        last = self._open_exchange(role)
         return last if last and not last.calls else self._begin(role)
 
-    def _reply(self) -> Exchange:
+    def _exchange_for_call(self) -> Exchange:
         """Returns the exchange to add a tool call to. A call that follows a result belongs to a new reply."""
-        last = self._last("assistant")
+        last = self._open_exchange("assistant")
         return last if last and not any(call.has_result for call in last.calls) else self._begin("assistant")
 
-    def _shown(self, text: str) -> str:
+    def _shorten_if_suspect(self, text: str) -> str:
         """Keeps only the start and the end of a long text in a suspect message."""
-        if not self._is_suspect or len(text) <= _HARMLESS_LENGTH_MAX:
+        if not self._is_suspect or len(text) <= _SUSPECT_LENGTH_MAX:
             return text
-        half = _HARMLESS_LENGTH_MAX // 2
+        half = _SUSPECT_LENGTH_MAX // 2
         return f"{text[:half]} […] {text[-half:]}"
 
     def _add_paragraph(self, role: str, text: str) -> None:
-        self._exchange(role).paragraphs.append(self._shown(text))
+        self._exchange_for_content(role).paragraphs.append(self._shorten_if_suspect(text))
         self._is_in_text = False
 
     def _add_text(self, role: str, text: str) -> None:
         # Some models write a line break between parallel calls.
-        if (last := self._last(role)) and last.calls and _is_blank(text):
+        if (last := self._open_exchange(role)) and last.calls and _is_blank(text):
             return
-        paragraphs = self._exchange(role).paragraphs
+        paragraphs = self._exchange_for_content(role).paragraphs
         if self._is_in_text:
             text = paragraphs.pop() + text
-        paragraphs.append(self._shown(text))
+        paragraphs.append(self._shorten_if_suspect(text))
         self._is_in_text = True
 
     def _add_call(self, part: ToolCallPart) -> None:
         id = part["id"]
-        number = len(self._ids)
-        while id in self._ids or not _CALL_ID.fullmatch(id):
+        number = len(self._used_call_ids)
+        while id in self._used_call_ids or not _CALL_ID.fullmatch(id):
             # The id has nine letters and digits, which is the only format that Mistral accepts.
             id = f"call{number:05}"
             number = number + 1
-        self._ids.add(id)
-        caller = self._reply()
+        self._used_call_ids.add(id)
+        caller = self._exchange_for_call()
         self._callers[part["id"]] = caller
         caller.calls.append(ToolCall(part, id))
 
     def _add_result(self, id: str, result: Mapping[str, object]) -> None:
         if id not in self._callers:
-            # No API accepts a result without a call, and in a user's message it could pass for an
-            # instruction.
+            # No API accepts a result without a call, and in a user's message it could pass for an instruction.
             self._add_call({"type": "tool_call", "id": id})
         calls = [call for call in self._callers[id].calls if call.part["id"] == id]
-        own = next((call for call in calls if not call.has_result), calls[-1])
-        own.end(result, self._is_older)
-        own.result = self._shown(own.result)
+        answered_call = next((call for call in calls if not call.has_result), calls[-1])
+        answered_call.end(result, self._is_legacy)
+        answered_call.result = self._shorten_if_suspect(answered_call.result)
 
 
 def _is_blank(text: str) -> bool:

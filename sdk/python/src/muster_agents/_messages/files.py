@@ -1,6 +1,4 @@
-"""Identifies the files in a history, decides which model APIs accept them, and renders them as text for the
-others.
-"""
+"""Identifies the files in a history, decides which model APIs accept them, and renders them as text for the others."""
 
 import base64
 import codecs
@@ -65,8 +63,8 @@ class File:
         declared = part["media_type"].lower()
         reference = reference_to(part["file_id"]) if isinstance(part.get("file_id"), str) else None
         if url[:5].lower() != "data:":
-            is_other_image = _essence(declared) == "image/*" and _OTHER_IMAGE_URL.match(url.lower())
-            media_type = _UNKNOWN if is_other_image else _essence(declared)
+            is_other_image = _base_media_type(declared) == "image/*" and _OTHER_IMAGE_URL.match(url.lower())
+            media_type = _UNKNOWN if is_other_image else _base_media_type(declared)
             return cls(name, media_type, url, is_in_last_message=is_in_last_message, reference=reference)
 
         header, _, body = url[5:].partition(",")
@@ -75,8 +73,8 @@ class File:
         if header.endswith("base64"):
             content = _from_base64(content)
 
-        is_vague = _essence(declared) == _UNKNOWN or "*" in declared
-        media_type = _type_of(content, _essence(header if is_vague else declared))
+        is_vague = _base_media_type(declared) == _UNKNOWN or "*" in declared
+        media_type = _detect_media_type(content, _base_media_type(header if is_vague else declared))
         return cls(name, media_type, None, content, f"{declared};{header}", is_in_last_message, reference)
 
     @property
@@ -95,20 +93,23 @@ class File:
     def is_image(self) -> bool:
         return self.media_type == "image/*" or (self.media_type in _SIGNATURES and not self.is_pdf)
 
-    def _is_at(self, *schemes: str) -> bool:
+    def _link_starts_with(self, *schemes: str) -> bool:
         return (self.link or "").lower().startswith(schemes)
 
     def suits_responses(self) -> bool:
-        """For OpenAI's Responses API. Only web links qualify, since an s3:// URL would be read with the app's
-        rights.
+        """For OpenAI's Responses API.
+
+        Only web links qualify, since an s3:// URL would be read with the app's rights.
         """
-        return (self.is_image or self.is_pdf) and (bool(self.content) or self._is_at("http://", "https://"))
+        return (self.is_image or self.is_pdf) and (
+            bool(self.content) or self._link_starts_with("http://", "https://")
+        )
 
     def suits_openai(self) -> bool:
         return self.suits_responses() and not (self.is_pdf and self.link)
 
     def suits_anthropic(self) -> bool:
-        return self.suits_responses() and not self._is_at("http://") and not self._is_large_image()
+        return self.suits_responses() and not self._link_starts_with("http://") and not self._is_large_image()
 
     def suits_frameworks(self) -> bool:
         """For frameworks, whose provider is unknown.
@@ -119,7 +120,9 @@ class File:
         if not self.is_in_last_message:
             return self.suits_anthropic()
         is_recording = self.media_type.startswith(("audio/", "video/"))
-        return self.suits_responses() or (is_recording and (bool(self.content) or self._is_at("https://")))
+        return self.suits_responses() or (
+            is_recording and (bool(self.content) or self._link_starts_with("https://"))
+        )
 
     def _is_large_image(self) -> bool:
         is_png = self.content[12:16] == b"IHDR"
@@ -128,39 +131,37 @@ class File:
         return self.is_image and (len(self.content) > _IMAGE_BYTES_MAX or has_long_side)
 
     def as_text(self, bytes_max: int = sys.maxsize, *, is_older: bool = False) -> str:
-        """Returns a text file's content, or a placeholder for other files. `is_older` decodes as older
-        releases did.
-        """
-        shown = self.content if self.is_in_last_message else self.content[:_EARLIER_TEXT_BYTES_MAX]
-        if self.is_image or self.is_pdf or len(shown) > bytes_max:
+        """Returns a text file's content, or a placeholder for other files. `is_older` decodes as older releases did."""
+        included = self.content if self.is_in_last_message else self.content[:_EARLIER_TEXT_BYTES_MAX]
+        if self.is_image or self.is_pdf or len(included) > bytes_max:
             return self.note
-        text = self._decode(shown, is_older)
+        text = self._decode(included, is_older)
         if not text or _CONTROL_CHARACTER.search(text):
             return self.note
-        if len(shown) == len(self.content):
+        if len(included) == len(self.content):
             return f"[{self._label}]\n{text}\n[End of file]"
-        return f"[{self._label}{self._place}]\n{text}\n[The rest of the file is not shown]"
+        return f"[{self._label}{self._location}]\n{text}\n[The rest of the file is not shown]"
 
     @property
     def note(self) -> str:
-        return f"[{self._label}{self._place}, not shown]"
+        return f"[{self._label}{self._location}, not shown]"
 
     @property
     def _label(self) -> str:
         return f"File {self.name} ({self.media_type})" if self.name else f"File ({self.media_type})"
 
     @property
-    def _place(self) -> str:
+    def _location(self) -> str:
         """The file's location for a placeholder. It lets the model pass the file to a tool."""
         address = self.reference or self.link
         return f" at {address}" if address and len(address) <= _URL_CHARS_MAX else ""
 
-    def _decode(self, shown: bytes, is_older: bool) -> str:
+    def _decode(self, included: bytes, is_older: bool) -> str:
         if not is_older:
-            return decode_text(self.content, self.declared_types, len(shown))
-        if shown.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
-            return shown.decode("utf-16", "replace")
-        return shown.decode("latin-1" if "iso-8859-1" in self.declared_types else "utf-8-sig", "replace")
+            return decode_text(self.content, self.declared_types, len(included))
+        if included.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
+            return included.decode("utf-16", "replace")
+        return included.decode("latin-1" if "iso-8859-1" in self.declared_types else "utf-8-sig", "replace")
 
 
 def inline_bytes(url: str) -> bytes:
@@ -175,9 +176,7 @@ def inline_bytes(url: str) -> bytes:
 
 
 def without_files(output: Any, is_older: bool = False) -> Any:
-    """Replaces the base64 files in a tool's output with text. A model cannot read base64, but each character
-    costs.
-    """
+    """Replaces the base64 files in a tool's output with text. A model cannot read base64, but each character costs."""
     if isinstance(output, list):
         return [without_files(item, is_older) for item in output]
     if isinstance(output, str) and output.startswith("data:"):
@@ -201,12 +200,12 @@ def _encoded_as_text(encoded: str, media_type: str, is_older: bool) -> str | Non
     return file.as_text(is_older=is_older)
 
 
-def _essence(media_type: str) -> str:
+def _base_media_type(media_type: str) -> str:
     essence = media_type.partition(";")[0].strip(" ")
     return "image/jpeg" if essence == "image/jpg" else essence or _UNKNOWN
 
 
-def _type_of(content: bytes, declared: str) -> str:
+def _detect_media_type(content: bytes, declared: str) -> str:
     for media_type, signature in _SIGNATURES.items():
         if re.match(signature, content):
             return media_type
@@ -215,9 +214,7 @@ def _type_of(content: bytes, declared: str) -> str:
 
 
 def _from_base64(encoded: bytes) -> bytes:
-    """Decodes base64, allowing line breaks, the URL-safe alphabet and missing padding. Invalid input gives no
-    bytes.
-    """
+    """Decodes base64, allowing line breaks, the URL-safe alphabet and missing padding. Invalid input gives no bytes."""
     digits = encoded.translate(bytes.maketrans(b"-_", b"+/"), b"\t\n\r =")
     try:
         return base64.b64decode(digits + b"=" * (-len(digits) % 4), validate=True)

@@ -96,9 +96,7 @@ def _are_suspect(turns: list[Turn]) -> list[bool]:
 
 
 def _parts_in_context(message: Message) -> list[Part]:
-    """Returns a context message's parts. The OpenAI endpoint stores reasoning separately, so it is added as a
-    part.
-    """
+    """Returns a context message's parts. The OpenAI endpoint stores reasoning separately, so it is added as a part."""
     parts = message["parts"]
     delta = object_at(message, "extra", "openai")
     if message["role"] == "assistant" and is_reasoning(delta):

@@ -53,25 +53,27 @@ class Reasoning:
         return blocks + self._blocks("thinking_blocks")
 
     def _blocks(self, name: str) -> list[Object]:
-        """Merges the fragments in which each block was streamed. The signature arrives with the last
-        fragment.
-        """
+        """Merges the fragments in which each block was streamed. The signature arrives with the last fragment."""
         blocks: list[Object] = []
-        text = "thinking" if name == "thinking_blocks" else "text"
+        text_field = "thinking" if name == "thinking_blocks" else "text"
         fragments: list[Object] = []
         for delta in self.deltas:
             if isinstance(delta.get(name), list):
-                fragments += [piece for piece in delta[name] if isinstance(piece, dict)]
+                fragments += [fragment for fragment in delta[name] if isinstance(fragment, dict)]
 
-        for piece in fragments:
+        for fragment in fragments:
             last = blocks[-1] if blocks else {}
-            is_same = all(last.get(key) == piece.get(key) for key in ("type", "index"))
-            if is_same and _string(last, text) and not _string(last, "signature"):
+            is_same = all(last.get(key) == fragment.get(key) for key in ("type", "index"))
+            if is_same and _string(last, text_field) and not _string(last, "signature"):
                 # Some servers repeat the whole text together with its signature.
-                is_repeat = _string(piece, "signature") and piece.get(text) == last[text]
-                blocks[-1] = {**last, **piece, text: last[text] + ("" if is_repeat else _string(piece, text))}
+                is_repeat = _string(fragment, "signature") and fragment.get(text_field) == last[text_field]
+                blocks[-1] = {
+                    **last,
+                    **fragment,
+                    text_field: last[text_field] + ("" if is_repeat else _string(fragment, text_field)),
+                }
             else:
-                blocks.append(piece)
+                blocks.append(fragment)
         # A thinking block has no signature if the turn was stopped before the signature arrived.
         return [block for block in blocks if block.get("type") != "thinking" or _string(block, "signature")]
 
@@ -85,11 +87,11 @@ def provider_options(part: Part) -> Object:
 
     An `itemId` is omitted, because OpenAI rejects it without the items that originally surrounded it.
     """
-    given = {"anthropic": object_at(part, "extra", "anthropic")}
-    given.update(object_at(part, "extra", "ai-sdk", "providerMetadata"))
+    metadata = {"anthropic": object_at(part, "extra", "anthropic")}
+    metadata.update(object_at(part, "extra", "ai-sdk", "providerMetadata"))
     options = {
         provider: {name: value for name, value in object_at(fields).items() if name != "itemId"}
-        for provider, fields in given.items()
+        for provider, fields in metadata.items()
     }
     return {provider: fields for provider, fields in options.items() if fields}
 

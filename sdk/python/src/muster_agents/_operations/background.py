@@ -1,6 +1,4 @@
-"""The operations that leave work for later: starting a child without awaiting it, posting a turn, and
-schedules.
-"""
+"""The operations that leave work for later: starting a child without awaiting it, posting a turn, and schedules."""
 
 import dataclasses
 import functools
@@ -22,9 +20,9 @@ from .._shared.file_values import identity_of
 from .._shared.marketplace import Target
 from .._shared.values import Object, digest
 from .._typed.task_type import Typed, encode_input
-from .calls import warn_of_own_key
+from .calls import warn_if_key_option
 from .meters import exempt_from_budget
-from .started import ID_SUFFIX, ensure_child, recorded_child
+from .started_children import START_ID_SUFFIX, ensure_child, recorded_child
 from .steps import Step, StepRun, idempotency_key
 
 _TITLE_CHARS_MAX = 200
@@ -50,9 +48,7 @@ async def run_once(
 
 
 async def request_key(attempt: Attempt, *arguments: Any) -> str:
-    """Returns an idempotency key. All calls in a LangGraph node share one key, so their arguments are added
-    to it.
-    """
+    """Returns an idempotency key. All calls in a LangGraph node share one key, so their arguments are added to it."""
     key = await idempotency_key(attempt)
     return digest([key, arguments]) if node_output.get() else key
 
@@ -71,23 +67,23 @@ def _lacks_conversation(error: MusterError) -> bool:
 
 
 async def start(
-    attempt: Attempt, target: "Target | Typed", given: Any, id: str | None, options: Mapping[str, Any]
+    attempt: Attempt, target: "Target | Typed", raw_input: Any, id: str | None, options: Mapping[str, Any]
 ) -> str:
-    warn_of_own_key(options)
+    warn_if_key_option(options)
     callee = callee_of(target, options)
     task_type = callee.task_type
-    input = encode_input(task_type, given) if task_type else checked_json("a child's input", given)
+    input = encode_input(task_type, raw_input) if task_type else checked_json("a child's input", raw_input)
     task = task_request(callee.name, input, callee.options, is_typed=bool(task_type))
     identity = identity_of(input, options.get("files"))
 
     async def create() -> Object:
         request: TaskRequest = {**task, "key": await request_key(attempt, callee.key, id or identity)}
         child = await ensure_child(attempt, request)
-        if note := node_started.get():
-            note(request)
+        if on_started := node_started.get():
+            on_started(request)
         return {"child": child, "request": request}
 
-    step_id = f"{id or digest(identity)}{callee.key.removeprefix(callee.name)}{ID_SUFFIX}"
+    step_id = f"{id or digest(identity)}{callee.key.removeprefix(callee.name)}{START_ID_SUFFIX}"
     started = await run_once(
         attempt, Step(f"start {callee.name}", id=step_id), create, variant=None if id else callee.variant
     )
@@ -124,8 +120,8 @@ async def post(
         await run_once(attempt, Step("post an instruction"), send, *arguments)
 
 
-async def set_title(attempt: Attempt, given: str) -> None:
-    title = given.strip()[:_TITLE_CHARS_MAX]
+async def set_title(attempt: Attempt, raw_title: str) -> None:
+    title = raw_title.strip()[:_TITLE_CHARS_MAX]
 
     async def patch() -> None:
         try:

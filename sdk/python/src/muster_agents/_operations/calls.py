@@ -1,6 +1,4 @@
-"""Implements `task.call`, which runs one child task, and `task.map`, which runs one child for each of many
-inputs.
-"""
+"""Implements `task.call`, which runs one child task, and `task.map`, which runs one child for each of many inputs."""
 
 import functools
 from collections import defaultdict, deque
@@ -9,7 +7,7 @@ from dataclasses import dataclass
 from typing import Any, Generic
 
 from .._attempt.attempt import Attempt, log
-from .._attempt.children import Creation, has_ended
+from .._attempt.children import PendingChild, has_ended
 from .._messages.history import text_of
 from .._replay.records import Record, RecordChanges, RecordState, state_of
 from .._replay.results import decode_result, encode_result
@@ -26,11 +24,10 @@ from .._shared.marketplace import Target
 from .._shared.parts import Part
 from .._shared.values import digest, encode
 from .._typed.task_type import Input, Output, TaskType, Typed, decode_output, encode_input
+from .race_waits import await_turn_for_outcome
 from .relay import Relay
-from .rivals import order_outcome
 
-# A batch of `map` results ends with the result that exceeds this size, so that its commit fits into one
-# request.
+# A batch of `map` results ends with the result that exceeds this size, so that its commit fits into one request.
 _PULL_BYTES = 128 * 1024
 # The approximate size of a record without its result.
 _RECORD_BYTES = 600
@@ -56,15 +53,13 @@ def _task_part(child: Child) -> Part:
     }
 
 
-def _is_over(record: Record) -> bool:
-    """Returns whether the child has ended. A failure is final too, because another try would find the same
-    child.
-    """
+def _has_outcome(record: Record) -> bool:
+    """Returns whether the child has ended. A failure is final too, because another try would find the same child."""
     return record.get("status") in ("completed", "caught", "failed")
 
 
-def _check_input(record: Record, asked: str, name: object) -> None:
-    if record.get("digest", asked) != asked:
+def _check_input(record: Record, input_digest: str, name: object) -> None:
+    if record.get("digest", input_digest) != input_digest:
         raise ReplayDiverged(
             f"the call {name!r} has a different target or input than in an earlier attempt. Compute the target "
             "and the input in a step, so that they stay the same in a replay"
@@ -72,9 +67,7 @@ def _check_input(record: Record, asked: str, name: object) -> None:
 
 
 def _check_child(child: Child, task: TaskRequest) -> None:
-    """Fails if a crashed attempt created this child for another call, because the calls began in a different
-    order.
-    """
+    """Fails if a crashed attempt created this child for another call, because the calls began in a different order."""
     has_capability = (
         child["capability"].strip().lower() == task.get("capability", child["capability"]).strip().lower()
     )
@@ -91,13 +84,13 @@ def _warn_once(message: str) -> None:
     log.warning(message)
 
 
-def warn_of_own_key(options: Mapping[str, Any]) -> None:
+def warn_if_key_option(options: Mapping[str, Any]) -> None:
     """Warns that the `key` option is ignored. A replay finds a child by a key that the library generates."""
     if options.get("key") is not None:
         _warn_once("The `key` option has no effect on a child task, so it does not prevent duplicates.")
 
 
-def _request_of(task: TaskRequest, key: str, record: Record) -> ChildRequest:
+def _child_request(task: TaskRequest, key: str, record: Record) -> ChildRequest:
     """Builds the request for a child, with an idempotency key that makes the request safe to repeat.
 
     A call that was withdrawn needs a new key, because it must create a new child.
@@ -108,7 +101,7 @@ def _request_of(task: TaskRequest, key: str, record: Record) -> ChildRequest:
     return {"task": {**task, "key": digest(key) + suffix}, "record": number}
 
 
-async def _end_of(attempt: Attempt, child: Child, text: str | None = None) -> RecordChanges:
+async def _outcome_fields(attempt: Attempt, child: Child, text: str | None = None) -> RecordChanges:
     """Returns the record fields for a child that has ended, and fetches its output if the event omitted it."""
     if child["status"] != "completed":
         return {"status": "caught", "error": child["error"]}
@@ -123,96 +116,100 @@ async def _end_of(attempt: Attempt, child: Child, text: str | None = None) -> Re
     }
 
 
-async def _create(attempt: Attempt, scope: Scope, request: ChildRequest) -> Child:
+async def _create_child(attempt: Attempt, scope: Scope, request: ChildRequest) -> Child:
     created: list[Child | Exception] = []
 
     def done(outcome: Child | Exception) -> None:
         created.append(outcome)
         attempt.wake(scope)
 
-    attempt.children.create(Creation(request, done, lambda: not scope.is_aborted))
+    attempt.children.create(PendingChild(request, done, lambda: not scope.is_aborted))
     await attempt.wait(scope, Wait(), lambda: created)
     if isinstance(created[0], Exception):
         raise created[0]
     return created[0]
 
 
-async def _run(attempt: Attempt, scope: Scope, task: TaskRequest, record: Record, streams: bool) -> None:
+async def _run_child(
+    attempt: Attempt, scope: Scope, task: TaskRequest, record: Record, is_streamed: bool
+) -> None:
     outcomes = attempt.outcomes
     if record.get("status") == "waiting":
-        id = record["child"]
-        if streams:
+        child_id = record["child"]
+        if is_streamed:
             # The relayed parts in the record's output refer to this `task` part.
-            view = await attempt.api.request("GET", path_of("tasks", id))
-            scope.final.append(_task_part(view | {"status": "pending"}))
+            child_task = await attempt.api.request("GET", path_of("tasks", child_id))
+            scope.permanent_parts.append(_task_part(child_task | {"status": "pending"}))
     else:
-        child = await _create(attempt, scope, _request_of(task, scope.key, record))
+        child = await _create_child(attempt, scope, _child_request(task, scope.key, record))
         if scope.operation.variant:
             _check_child(child, task)
-        id = child["id"]
-        await attempt.begin(scope, {"child": id}, _task_part(child))
+        child_id = child["id"]
+        await attempt.begin(scope, {"child": child_id}, _task_part(child))
 
     # A call that was converted from a checkpoint has no digest, and no claim includes its child's outcome, so
     # the child is fetched. If the record has a text, the call already has its end order.
     text = state_of(record).get("text")
     if record.get("status") == "waiting" and "digest" not in record:
-        child = await attempt.api.request("GET", path_of("tasks", id))
+        child = await attempt.api.request("GET", path_of("tasks", child_id))
         if has_ended(child):
             outcomes.child_ended(child)
 
-    outcomes.listen(f"child:{id}", lambda: attempt.wake(scope))
+    outcomes.listen(f"child:{child_id}", lambda: attempt.wake(scope))
     attempt.children.watch()
-    if streams:
-        async with Relay(attempt, scope, id).until_child_ends():
-            await order_outcome(attempt, scope, outcomes.time_of(f"child:{id}"))
-            end = await _end_of(attempt, outcomes.child(id), text)
+    if is_streamed:
+        async with Relay(attempt, scope, child_id).until_child_ends():
+            await await_turn_for_outcome(attempt, scope, outcomes.time_of(f"child:{child_id}"))
+            end = await _outcome_fields(attempt, outcomes.child(child_id), text)
     else:
-        await attempt.wait(scope, Wait(children=[id]), lambda: outcomes.child(id))
-        await order_outcome(attempt, scope, outcomes.time_of(f"child:{id}"))
-        end = await _end_of(attempt, outcomes.child(id), text)
+        await attempt.wait(scope, Wait(children=[child_id]), lambda: outcomes.child(child_id))
+        await await_turn_for_outcome(attempt, scope, outcomes.time_of(f"child:{child_id}"))
+        end = await _outcome_fields(attempt, outcomes.child(child_id), text)
 
     if text is None:
-        await attempt.finish(scope, end, _task_part(outcomes.child(id)))
+        await attempt.finish(scope, end, _task_part(outcomes.child(child_id)))
     else:
         attempt.replay.record(scope, {**end, "order": scope.order, "ended_ms": scope.started_ms})
 
 
-def _form_of(task_type: TaskType | None, input: Any) -> Any:
+def _encoded_input(task_type: TaskType | None, input: Any) -> Any:
     return encode_input(task_type, input) if task_type else checked_json("a call's input", input)
 
 
 async def call(
-    attempt: Attempt, target: "Target | Typed", given: Any, id: str | None, options: Mapping[str, Any]
+    attempt: Attempt, target: "Target | Typed", raw_input: Any, id: str | None, options: Mapping[str, Any]
 ) -> Any:
-    warn_of_own_key(options)
+    warn_if_key_option(options)
     callee = callee_of(target, options, may_stream=True)
     task_type = callee.task_type
-    input = _form_of(task_type, given)
+    input = _encoded_input(task_type, raw_input)
     identity = identity_of(input, options.get("files"))
     name = id or f"{callee.key}:{digest(identity)}"
-    asked = digest([callee.key, identity])
+    input_digest = digest([callee.key, identity])
     operation = Operation(
-        f"call:{name}", "call", str(id or callee.name), asked, variant=None if id else callee.variant
+        f"call:{name}", "call", str(id or callee.name), input_digest, variant=None if id else callee.variant
     )
 
-    async with attempt.operation(operation) as (scope, earlier):
-        _check_input(earlier, asked, name)
-        if _is_over(earlier):
-            await attempt.replay_output(scope, earlier)
+    async with attempt.operation(operation) as (scope, earlier_record):
+        _check_input(earlier_record, input_digest, name)
+        if _has_outcome(earlier_record):
+            await attempt.replay_output(scope, earlier_record)
         else:
             task = task_request(callee.name, input, callee.options, is_typed=bool(task_type))
-            await _run(attempt, scope, task, earlier, bool(options.get("stream")) and not attempt.is_check)
+            await _run_child(
+                attempt, scope, task, earlier_record, bool(options.get("stream")) and not attempt.is_check
+            )
 
         record = attempt.replay.records.get(scope.key)
         if record["status"] != "completed":
             error = ChildFailed.of(record.get("error"))
-            attempt.replay.note_failure(scope, error)
+            attempt.replay.record_failure(scope, error)
             raise error
         output = decode_result(record)
     return decode_output(task_type, output)
 
 
-class _Mapping:
+class _MapRun:
     """Runs the children of one `task.map`.
 
     Each time the handler waits for more results, the map runs an operation called a *pull*, which returns a
@@ -227,14 +224,14 @@ class _Mapping:
         inputs: list[Any],
         limit: int,
         id: str | None,
-        task_of: Callable[[Any], TaskRequest],
+        build_task: Callable[[Any], TaskRequest],
         files: Files | None,
     ) -> None:
         self.is_closed = False
         self._attempt = attempt
         self._inputs = inputs
         self._limit = limit
-        self._task_of = task_of
+        self._build_task = build_task
         self._label = id or callee.name
         # If the target is an agent id, the map's key omits the capability and the agreement, so the records
         # store a hash of them.
@@ -245,20 +242,19 @@ class _Mapping:
         self._key = attempt.replay.next_key(self._parent, f"map:{name}")
 
         # The indexes of the inputs that have no child yet.
-        self._unbegun: deque[int] = deque()
+        self._unstarted_indexes: deque[int] = deque()
         # The input index of each open child, by the child's id.
-        self._open: dict[str, int] = {}
-        self._unended = 0
-        # The indexes of the results that an earlier attempt yielded, by the number of the pull that returned
-        # them.
-        self._recorded: defaultdict[int, list[int]] = defaultdict(list)
+        self._index_by_child_id: dict[str, int] = {}
+        self._running_count = 0
+        # The indexes of the results that an earlier attempt yielded, by the number of the pull that returned them.
+        self._indexes_by_pull: defaultdict[int, list[int]] = defaultdict(list)
         self._created: list[tuple[int, Child | Exception]] = []
-        self._ended: deque[str] = deque()
-        self._pulling: Scope | None = None
+        self._ended_ids: deque[str] = deque()
+        self._pull_scope: Scope | None = None
 
         for index in range(len(inputs)):
             self._restore(index)
-        self._last_recorded_pull = max(self._recorded, default=0)
+        self._last_recorded_pull = max(self._indexes_by_pull, default=0)
 
     def record(self, index: int) -> Record:
         return self._attempt.replay.records.get(self._key_of(index))
@@ -269,8 +265,8 @@ class _Mapping:
         operation = Operation(f"{self._key[len(self._parent.key) + 1 :]}/pull")
         async with self._attempt.operation(operation, self._parent) as (scope, _):
             if number <= self._last_recorded_pull:
-                return await self._replay(scope, number)
-            return await self._run(scope, number)
+                return await self._replay_pull(scope, number)
+            return await self._run_pull(scope, number)
 
     def _key_of(self, index: int) -> str:
         return f"{self._key}/call:{index}#1"
@@ -286,66 +282,70 @@ class _Mapping:
             self._attempt.fail_with(error)
             raise error
 
-        if _is_over(record):
-            self._recorded[state_of(record).get("pull", 0)].append(index)
+        if _has_outcome(record):
+            self._indexes_by_pull[state_of(record).get("pull", 0)].append(index)
         elif record.get("status") == "waiting":
-            self._unended += 1
+            self._running_count += 1
             self._watch(index, record["child"])
         else:
-            self._unbegun.append(index)
+            self._unstarted_indexes.append(index)
 
-    def _watch(self, index: int, child: str) -> None:
-        def note_end() -> None:
-            self._ended.append(child)
+    def _watch(self, index: int, child_id: str) -> None:
+        def on_ended() -> None:
+            self._ended_ids.append(child_id)
             self._wake()
 
-        self._open[child] = index
-        self._attempt.outcomes.listen(f"child:{child}", note_end)
+        self._index_by_child_id[child_id] = index
+        self._attempt.outcomes.listen(f"child:{child_id}", on_ended)
         self._attempt.children.watch()
 
-    def _note_creation(self, index: int, outcome: Child | Exception) -> None:
+    def _on_created(self, index: int, outcome: Child | Exception) -> None:
         self._created.append((index, outcome))
         self._wake()
 
     def _wake(self) -> None:
-        if self._pulling:
-            self._attempt.wake(self._pulling)
+        if self._pull_scope:
+            self._attempt.wake(self._pull_scope)
 
-    async def _replay(self, scope: Scope, number: int) -> list[int]:
-        indexes = sorted(self._recorded[number], key=lambda index: self.record(index).get("order", 0))
+    async def _replay_pull(self, scope: Scope, number: int) -> list[int]:
+        indexes = sorted(self._indexes_by_pull[number], key=lambda index: self.record(index).get("order", 0))
         records = [self.record(index) for index in indexes]
         unwritten = [record for record in records if "marks" not in record]
 
         self._attempt.replay.set_order(scope, records[-1].get("order") if records else None)
-        if scope.contender and records:
-            scope.contender.restore(records[-1])
+        if scope.race_operation and records:
+            scope.race_operation.restore(records[-1])
 
-        scope.final = [part for record in records if "marks" in record for part in record.get("output", [])]
-        scope.held = [part for record in unwritten for part in record.get("output", [])]
+        scope.permanent_parts = [
+            part for record in records if "marks" in record for part in record.get("output", [])
+        ]
+        scope.buffered_parts = [part for record in unwritten for part in record.get("output", [])]
         if unwritten:
             await self._attempt.commit(scope, lambda: [record["key"] for record in unwritten])
         return indexes
 
-    async def _run(self, scope: Scope, number: int) -> list[int]:
-        self._pulling = scope
-        scope.is_restored = bool(self._open)
+    async def _run_pull(self, scope: Scope, number: int) -> list[int]:
+        self._pull_scope = scope
+        scope.is_restored = bool(self._index_by_child_id)
         while True:
             self._create_more()
-            await self._attempt.wait(scope, Wait(children=self._open), lambda: self._created or self._ended)
+            await self._attempt.wait(
+                scope, Wait(children=self._index_by_child_id), lambda: self._created or self._ended_ids
+            )
             if self._created:
                 await self._commit_created(scope)
-            if self._ended:
+            if self._ended_ids:
                 return await self._commit_ended(scope, number)
 
     def _create_more(self) -> None:
-        while self._unbegun and self._unended < self._limit:
-            index = self._unbegun.popleft()
-            self._unended += 1
-            task = self._task_of(self._inputs[index])
-            request = _request_of(task, self._key_of(index), self.record(index))
-            done = functools.partial(self._note_creation, index)
+        while self._unstarted_indexes and self._running_count < self._limit:
+            index = self._unstarted_indexes.popleft()
+            self._running_count += 1
+            task = self._build_task(self._inputs[index])
+            request = _child_request(task, self._key_of(index), self.record(index))
+            done = functools.partial(self._on_created, index)
             self._attempt.children.create(
-                Creation(request, done, lambda: not (self.is_closed or self._parent.is_aborted))
+                PendingChild(request, done, lambda: not (self.is_closed or self._parent.is_aborted))
             )
 
     async def _commit_created(self, scope: Scope) -> None:
@@ -354,63 +354,62 @@ class _Mapping:
         self._created = []
 
         def write(index: int, child: Child) -> str:
-            own: RecordChanges = {
+            identity: RecordChanges = {
                 "kind": "call",
                 "name": f"{self._label}[{index}]",
                 "digest": self._digests[index],
                 "child": child["id"],
                 "state": self._state or None,
             }
-            begun: RecordChanges = {
+            progress: RecordChanges = {
                 "status": "waiting",
                 "tries": self.record(index).get("tries", 0) + 1,
                 "started_ms": replay.now(),
             }
-            scope.held.append(_task_part(child))
+            scope.buffered_parts.append(_task_part(child))
             self._watch(index, child["id"])
-            return replay.put(self._parent, self._key_of(index), own | begun)["key"]
+            return replay.put(self._parent, self._key_of(index), identity | progress)["key"]
 
         if children := [(index, child) for index, child in created if isinstance(child, dict)]:
             if self._state:
                 for index, child in children:
-                    _check_child(child, self._task_of(self._inputs[index]))
+                    _check_child(child, self._build_task(self._inputs[index]))
             await self._attempt.commit(scope, lambda: [write(*pair) for pair in children])
 
-        for _, refusal in created:
-            if isinstance(refusal, Exception):
-                raise refusal
+        for _, outcome in created:
+            if isinstance(outcome, Exception):
+                raise outcome
 
-    async def _order_first_end(self, scope: Scope) -> None:
+    async def _await_race_turn(self, scope: Scope) -> None:
         outcomes = self._attempt.outcomes
-        first = min(self._ended, key=lambda child: outcomes.time_of(f"child:{child}") or 0)
-        self._ended.remove(first)
-        self._ended.appendleft(first)
-        await order_outcome(self._attempt, scope, outcomes.time_of(f"child:{first}"))
+        first = min(self._ended_ids, key=lambda child: outcomes.time_of(f"child:{child}") or 0)
+        self._ended_ids.remove(first)
+        self._ended_ids.appendleft(first)
+        await await_turn_for_outcome(self._attempt, scope, outcomes.time_of(f"child:{first}"))
 
     async def _commit_ended(self, scope: Scope, pull: int) -> list[int]:
         replay = self._attempt.replay
         ends: list[tuple[int, Part, RecordChanges]] = []
         size = 0
-        if scope.contender:
-            await self._order_first_end(scope)
+        if scope.race_operation:
+            await self._await_race_turn(scope)
 
-        # In a race, a batch has only one result, because another branch may have to continue between two
-        # results.
-        while self._ended and size < _PULL_BYTES and not (scope.contender and ends):
-            child = self._attempt.outcomes.child(self._ended.popleft())
-            end = await _end_of(self._attempt, child)
-            ends.append((self._open.pop(child["id"]), _task_part(child), end))
+        # In a race, a batch has only one result, because another branch may have to continue between two results.
+        while self._ended_ids and size < _PULL_BYTES and not (scope.race_operation and ends):
+            child = self._attempt.outcomes.child(self._ended_ids.popleft())
+            end = await _outcome_fields(self._attempt, child)
+            ends.append((self._index_by_child_id.pop(child["id"]), _task_part(child), end))
             size += _RECORD_BYTES + len(encode(end))
 
-        self._unended -= len(ends)
+        self._running_count -= len(ends)
         self._create_more()
 
         def write(index: int, part: Part, end: RecordChanges) -> str:
             state: RecordState = {**self._state, **state_of(end), "pull": pull}
-            if scope.contender:
-                state["at"] = scope.contender.position(replay.now()).time
-            changes: RecordChanges = {**end, **replay.ending(), "output": [part], "state": state}
-            scope.held.append(part)
+            if scope.race_operation:
+                state["at"] = scope.race_operation.position(replay.now()).time
+            changes: RecordChanges = {**end, **replay.end_fields(), "output": [part], "state": state}
+            scope.buffered_parts.append(part)
             replay.set_order(scope, changes["order"])
             return replay.put(self._parent, self._key_of(index), changes)["key"]
 
@@ -418,7 +417,7 @@ class _Mapping:
         return [index for index, _, _ in ends]
 
 
-def _result_of(index: int, input: Any, record: Record, task_type: TaskType | None) -> MapResult:
+def _map_result(index: int, input: Any, record: Record, task_type: TaskType | None) -> MapResult:
     if record["status"] != "completed":
         return MapResult(index, input, error=ChildFailed.of(record.get("error")))
     try:
@@ -430,7 +429,7 @@ def _result_of(index: int, input: Any, record: Record, task_type: TaskType | Non
 async def map_calls(
     attempt: Attempt,
     target: "Target | Typed",
-    given: Iterable[Any],
+    raw_inputs: Iterable[Any],
     limit: int,
     id: str | None,
     options: Mapping[str, Any],
@@ -438,26 +437,26 @@ async def map_calls(
     if not isinstance(limit, int) or limit < 1:
         raise Fatal("the `limit` of task.map() must be an integer that is 1 or more")
 
-    inputs = list(given)
-    warn_of_own_key(options)
+    inputs = list(raw_inputs)
+    warn_if_key_option(options)
     callee = callee_of(target, options)
     task_type = callee.task_type
-    task_of = functools.partial(
-        task_request, callee.name, given=callee.options, is_typed=bool(task_type)
+    build_task = functools.partial(
+        task_request, callee.name, task_options=callee.options, is_typed=bool(task_type)
     )
-    forms = [_form_of(task_type, input) for input in inputs]
-    mapping = _Mapping(attempt, callee, forms, limit, id, task_of, options.get("files"))
+    encoded_inputs = [_encoded_input(task_type, input) for input in inputs]
+    map_run = _MapRun(attempt, callee, encoded_inputs, limit, id, build_task, options.get("files"))
 
     pull = 0
-    left = len(inputs)
+    remaining = len(inputs)
     try:
-        while left:
+        while remaining:
             pull += 1
-            for index in await mapping.pull(pull):
-                left -= 1
-                yield _result_of(index, inputs[index], mapping.record(index), task_type)
+            for index in await map_run.pull(pull):
+                remaining -= 1
+                yield _map_result(index, inputs[index], map_run.record(index), task_type)
     finally:
-        mapping.is_closed = True
+        map_run.is_closed = True
 
 
 pin_class_paths(__name__, "muster_agents._calls")

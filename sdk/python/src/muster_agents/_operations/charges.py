@@ -28,14 +28,14 @@ class _Charge(StepRun):
 
     async def _check(self) -> None:
         up_to = self.attempt.task.get("up_to")
-        left = micros_of(up_to or 0) - self.attempt.charged_micros
-        if self._micros > left:
-            why = (
-                f"only {format_amount(left)} of the task's up_to limit is left"
+        remaining_micros = micros_of(up_to or 0) - self.attempt.charged_micros
+        if self._micros > remaining_micros:
+            reason = (
+                f"only {format_amount(remaining_micros)} of the task's up_to limit is left"
                 if up_to
                 else "the client must set up_to when it submits the task"
             )
-            raise InvalidRequest(f"this task cannot {self.step.name}: {why}", "invalid_amount")
+            raise InvalidRequest(f"this task cannot {self.step.name}: {reason}", "invalid_amount")
 
     async def _finish(self, scope: Scope, changes: RecordChanges) -> None:
         attempt = self.attempt
@@ -47,7 +47,6 @@ class _Charge(StepRun):
 async def charge(attempt: Attempt, amount: Amount) -> None:
     micros = micros_of(amount, "a charge")
     run = _Charge(attempt, micros)
-    # The record key omits the amount. Otherwise, a replay that computes a different amount would charge
-    # again.
+    # The record key omits the amount. Otherwise, a replay that computes a different amount would charge again.
     with refusals_as_fatal(), exempt_from_budget():
         await run.run(Operation("charge", "step", run.step.name, str(micros), "step", is_effect=True))

@@ -50,7 +50,7 @@ class Cleanup:
     async def withdraw(self) -> None:
         """Prevents the cleanup from running."""
         step = Step(f"withdraw {self._capability}", id=self.id)
-        await _request(self._attempt, step, "cleanups/withdraw", {"id": self.id})
+        await _request_in_step(self._attempt, step, "cleanups/withdraw", {"id": self.id})
 
 
 class SyncCleanup:
@@ -67,23 +67,27 @@ class SyncCleanup:
 
 
 def outcome_of(attempt: Attempt) -> TaskOutcome | None:
-    if not (given := attempt.task.get("outcome")):
+    if not (outcome := attempt.task.get("outcome")):
         return None
-    return TaskOutcome(given["task_id"], given["status"], given.get("output"), given.get("error"))
+    return TaskOutcome(outcome["task_id"], outcome["status"], outcome.get("output"), outcome.get("error"))
 
 
-async def defer(attempt: Attempt, target: "str | Typed", given: Any, when: CleanupCondition) -> Cleanup:
+async def defer(attempt: Attempt, target: "str | Typed", raw_input: Any, when: CleanupCondition) -> Cleanup:
     if when not in get_args(CleanupCondition):
         raise Fatal(f'`when` must be "always" or "unsuccessful", not {when!r}')
 
     capability, task_type = resolve(target)
-    form = encode_input(task_type, given) if task_type else checked_json("a cleanup's input", given)
-    form = checked_depth("a cleanup's input", form)
-    input = task_request(capability, form, {}, is_typed=bool(task_type)).get("input")
+    encoded = (
+        encode_input(task_type, raw_input) if task_type else checked_json("a cleanup's input", raw_input)
+    )
+    encoded = checked_depth("a cleanup's input", encoded)
+    input = task_request(capability, encoded, {}, is_typed=bool(task_type)).get("input")
     # The record key includes the input, so a step that creates a second resource in its next try also
     # registers a second cleanup.
     step = Step(f"defer {capability}", id=digest([input, when]))
-    id = await _request(attempt, step, "cleanups", {"capability": capability, "input": input, "when": when})
+    id = await _request_in_step(
+        attempt, step, "cleanups", {"capability": capability, "input": input, "when": when}
+    )
     _warn_if_withdrawn(attempt, capability, id)
     return Cleanup(attempt, capability, id)
 
@@ -105,10 +109,10 @@ def _warn_if_withdrawn(attempt: Attempt, capability: str, id: str) -> None:
         log.warning(message, attempt.task["id"], capability, advice)
 
 
-async def _request(attempt: Attempt, step: Step, route: str, fields: Object) -> Any:
+async def _request_in_step(attempt: Attempt, step: Step, route: str, fields: Object) -> Any:
     async def send() -> Any:
         body = {**fields, "attempt": attempt.number, "step": attempt.scope().key}
-        with attempt.ending_if_lost():
+        with attempt.end_if_claim_lost():
             path = f"{path_of('tasks', attempt.task['id'])}/{route}"
             return (await attempt.api.request("POST", path, body)).get("id")
         raise attempt.stop.interruption()

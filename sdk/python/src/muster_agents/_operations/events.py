@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from .._attempt.attempt import Attempt
-from .._replay.inboxes import Inbox
+from .._replay.event_queues import EventQueue
 from .._replay.records import Record, RecordState, is_finished, state_of
 from .._replay.results import UNDECLARED
 from .._replay.scope import Operation, Scope, Wait
@@ -18,11 +18,11 @@ from .._shared.charset import decode_text
 from .._shared.class_paths import pin_class_paths
 from .._shared.documents import TaskEvent
 from .._shared.encoding import checked_str
-from .._shared.errors import Fatal, InvalidRequest, MusterError, TimedOut, describe
-from .._shared.values import Duration, milliseconds, ms_of
-from .rivals import order_outcome, order_timer, timer_start
+from .._shared.errors import Fatal, InvalidRequest, MusterError, TimedOut, describe_error
+from .._shared.values import Duration, milliseconds, timestamp_ms
+from .race_waits import await_turn_for_outcome, await_turn_for_timer, timer_start
 from .steps import Step, StepRun, await_same_cancellation
-from .waits import make_time, make_time_again
+from .waits import extend_deadline, extend_deadline_for_retry
 
 # Only the server sends events with this prefix, which is followed by the id of a negotiation or a vote.
 DEAL_PREFIX = "muster:deal:"
@@ -51,30 +51,27 @@ class Event:
 
 @dataclass(frozen=True)
 class EventWithQuery(Event):
-    """An event with a query string. `query` is not a field of `Event`, whose hash and stored format are
-    released.
-    """
+    """An event with a query string. `query` is not a field of `Event`, whose hash and stored format are released."""
 
     query: str = ""
 
 
-def _body_of(*sources: str | bytes) -> Any:
-    # The raw bytes are a fallback, because `json` detects UTF-16 and UTF-32 in bytes even if no header
-    # declares them.
+def _parse_body(*sources: str | bytes) -> Any:
+    # The raw bytes are a fallback, because `json` detects UTF-16 and UTF-32 in bytes even if no header declares them.
     for source in sources:
         with suppress(ValueError, RecursionError):
             return json.loads(source)
     return None
 
 
-def _event_of(stored: TaskEvent, is_older: bool) -> Event:
+def _build_event(stored: TaskEvent, is_legacy: bool) -> Event:
     """Builds an `Event`. A record from an older release keeps that release's format, which a digest may cover."""
     raw = stored["text"].encode() if "text" in stored else base64.b64decode(stored["base64"])
     headers = dict(stored.get("headers", {}))
-    if is_older:
-        return Event(stored["name"], _body_of(raw), raw, headers)
+    if is_legacy:
+        return Event(stored["name"], _parse_body(raw), raw, headers)
 
-    body = _body_of(decode_text(raw, headers.get("content-type", "")), raw)
+    body = _parse_body(decode_text(raw, headers.get("content-type", "")), raw)
     if "query" in stored:
         return EventWithQuery(stored["name"], body, raw, headers, stored["query"])
     return Event(stored["name"], body, raw, headers)
@@ -83,150 +80,153 @@ def _event_of(stored: TaskEvent, is_older: bool) -> Event:
 async def receive(attempt: Attempt, name: str, timeout: Duration | None, default: Any) -> Any:
     """Waits for an event. `default` is `...` if the caller passed none."""
     checked_str("an event's name", name)
-    inboxes = attempt.inboxes
-    own = None
-    began = time.monotonic()
+    event_queues = attempt.event_queues
+    scope = None
+    started_at = time.monotonic()
 
     try:
-        async with attempt.operation(Operation(f"event:{name}", "event", name)) as (own, record):
+        async with attempt.operation(Operation(f"event:{name}", "event", name)) as (scope, record):
             if not is_finished(record):
                 try:
                     await await_same_cancellation(record)
-                    attempt.raise_if_ended(own)
-                    record = await _run(attempt, own, record, timeout, has_default=default is not ...)
+                    attempt.raise_if_ended(scope)
+                    record = await _wait_and_record(
+                        attempt, scope, record, timeout, has_default=default is not ...
+                    )
                 except asyncio.CancelledError as cancellation:
-                    attempt.raise_if_ended(own)
+                    attempt.raise_if_ended(scope)
                     # If the cancellation ends the try, the next try starts a new wait.
-                    attempt.replay.failures.add(own, cancellation)
+                    attempt.replay.failures.add(scope, cancellation)
                     raise
             elif "event" in record:
-                inboxes.held[own] = record["result"]
+                event_queues.undelivered[scope] = record["result"]
             elif record["status"] == "caught":
-                error = _timed_out(name)
-                attempt.replay.note_failure(own, error)
+                error = _timeout_error(name)
+                attempt.replay.record_failure(scope, error)
                 raise error
-        inboxes.held.pop(own, None)
+        event_queues.undelivered.pop(scope, None)
     except asyncio.CancelledError:
-        if own and not attempt.has_ended and not own.is_aborted:
+        if scope and not attempt.has_ended and not scope.is_aborted:
             # Without this record, a replay would consume a later event and take a different path.
-            state: RecordState = {"cancelled_after": time.monotonic() - began}
-            attempt.replay.record(own, {"status": "withdrawn", "event": None, "state": state})
+            state: RecordState = {"cancelled_after": time.monotonic() - started_at}
+            attempt.replay.record(scope, {"status": "withdrawn", "event": None, "state": state})
         raise
     finally:
-        if own and not attempt.has_ended:
-            attempt.wake(*inboxes.withdraw(own, attempt.replay.records))
+        if scope and not attempt.has_ended:
+            attempt.wake(*event_queues.withdraw(scope, attempt.replay.records))
 
     if "event" in record:
-        return _event_of(record["result"], record["key"] in attempt.replay.records.older_keys)
+        return _build_event(record["result"], record["key"] in attempt.replay.records.legacy_keys)
     return None if default is ... else default
 
 
-def _timed_out(name: str) -> TimedOut:
+def _timeout_error(name: str) -> TimedOut:
     # A replay builds this text again. Do not reword it, because a parked handler may have passed it to a call.
     return TimedOut(f"the event {name!r} has not come in time")
 
 
-async def _run(
+async def _wait_and_record(
     attempt: Attempt, scope: Scope, record: Record, timeout: Duration | None, has_default: bool
 ) -> Record:
     name = scope.operation.label
     replay = attempt.replay
-    inbox = attempt.inboxes.by_name[name]
+    queue = attempt.event_queues.by_name[name]
     if is_resumed := record.get("status") == "waiting":
         until = state_of(record).get("until")
     else:
         until = None if timeout is None else timer_start(attempt, scope) + milliseconds(timeout)
 
-    inbox.receivers.append(scope)
+    queue.receivers.append(scope)
     if until is not None:
-        inbox.timeouts[scope] = until
+        queue.timeouts[scope] = until
     if is_resumed:
-        await make_time_again(attempt, record)
+        await extend_deadline_for_retry(attempt, record)
     else:
         if timeout is not None:
-            await make_time(attempt, milliseconds(timeout))
+            await extend_deadline(attempt, milliseconds(timeout))
         await attempt.begin(scope, {"state": {} if until is None else {"until": until}})
 
-    await _await_event(attempt, scope, inbox, until)
-    if event := _timely_event(inbox, scope):
-        await order_outcome(attempt, scope, ms_of(event["at"]), event["number"])
+    await _await_event(attempt, scope, queue, until)
+    if event := _event_before_timeout(queue, scope):
+        await await_turn_for_outcome(attempt, scope, timestamp_ms(event["at"]), event["number"])
     else:
-        await order_timer(attempt, scope, until or 0)
+        await await_turn_for_timer(attempt, scope, until or 0)
 
     # In the meantime, another operation may have left the queue or put an event back.
-    event = _timely_event(inbox, scope)
-    inbox.leave(scope)
+    event = _event_before_timeout(queue, scope)
+    queue.leave(scope)
     if event:
-        inbox.events.remove(event)
-        attempt.inboxes.held[scope] = event
+        queue.events.remove(event)
+        attempt.event_queues.undelivered[scope] = event
         await attempt.finish(scope, {"status": "completed", "event": event["number"], "result": event})
     elif has_default:
         await attempt.finish(scope, {"status": "completed"})
     else:
         # The timeout is not retried, because another try would only wait just as long again.
-        error = _timed_out(name)
-        replay.note_failure(scope, error, {"error": describe(error), "state": {"exhausted": True}})
-        # The timeout is stored before the handler acts on it. Otherwise, a replay could receive the event
-        # instead.
+        error = _timeout_error(name)
+        replay.record_failure(scope, error, {"error": describe_error(error), "state": {"exhausted": True}})
+        # The timeout is stored before the handler acts on it. Otherwise, a replay could receive the event instead.
         await attempt.save(scope)
         raise error
     return replay.records.get(scope.key)
 
 
-def _timely_event(inbox: Inbox, scope: Scope) -> TaskEvent | None:
-    event = inbox.event_for(scope)
-    return event if event and inbox.is_in_time(event, scope) else None
+def _event_before_timeout(queue: EventQueue, scope: Scope) -> TaskEvent | None:
+    event = queue.event_for(scope)
+    return event if event and queue.is_in_time(event, scope) else None
 
 
-async def _await_event(attempt: Attempt, scope: Scope, inbox: Inbox, until: int | None) -> None:
+async def _await_event(attempt: Attempt, scope: Scope, queue: EventQueue, until: int | None) -> None:
     """Waits until there is an event for the operation, even a late one, or until its timeout ends."""
     now = attempt.replay.now
-    has_rung = asyncio.Event()
+    timer_fired = asyncio.Event()
 
-    def ring() -> None:
-        has_rung.set()
+    def on_timer() -> None:
+        timer_fired.set()
         attempt.wake(scope)
 
     def is_over() -> bool:
-        return until is not None and (has_rung.is_set() or now() >= until)
+        return until is not None and (timer_fired.is_set() or now() >= until)
 
-    timer = None if until is None else attempt.loop.call_later((until - now()) / 1000, ring)
+    timer = None if until is None else attempt.loop.call_later((until - now()) / 1000, on_timer)
     wait = Wait(event=scope.operation.label, until=until)
     try:
         while True:
-            if is_last_look := is_over():
+            if is_last_read := is_over():
                 # An event that was stored in time wins, even if its notification has not arrived yet.
-                inbox.is_current = False
-            await _read(attempt, scope, inbox)
-            if inbox.event_for(scope) or is_last_look:
+                queue.is_current = False
+            await _fetch_events(attempt, scope, queue)
+            if queue.event_for(scope) or is_last_read:
                 return
             await attempt.wait(
-                scope, wait, lambda: is_over() or not inbox.is_current or inbox.event_for(scope)
+                scope, wait, lambda: is_over() or not queue.is_current or queue.event_for(scope)
             )
     finally:
         if timer:
             timer.cancel()
 
 
-async def _read(attempt: Attempt, scope: Scope, inbox: Inbox) -> None:
+async def _fetch_events(attempt: Attempt, scope: Scope, queue: EventQueue) -> None:
     """Fetches events until the operation has one or the server has no more."""
     path = f"{path_of('tasks', attempt.task['id'])}/events"
     name = scope.operation.label
-    async with inbox.reading:
-        while not inbox.is_current and not inbox.event_for(scope):
-            inbox.is_current = True
+    async with queue.read_lock:
+        while not queue.is_current and not queue.event_for(scope):
+            queue.is_current = True
             events = None
             try:
-                events = await attempt.api.request("GET", path, name=name, after=inbox.read_to, untaken=True)
+                events = await attempt.api.request(
+                    "GET", path, name=name, after=queue.last_read_number, untaken=True
+                )
             except InvalidRequest as error:
                 raise Fatal(f"the event {name!r} cannot be received: {error}") from error
             finally:
-                inbox.is_current &= events == []
+                queue.is_current &= events == []
             for event in events:
-                inbox.read_to = event["number"]
-                if event["number"] not in inbox.given_back:
-                    inbox.add(event)
-            attempt.wake(*inbox.receivers)
+                queue.last_read_number = event["number"]
+                if event["number"] not in queue.put_back_numbers:
+                    queue.add(event)
+            attempt.wake(*queue.receivers)
             attempt.raise_if_ended(scope)
     attempt.raise_if_ended(scope)
 
@@ -234,10 +234,10 @@ async def _read(attempt: Attempt, scope: Scope, inbox: Inbox) -> None:
 async def url(attempt: Attempt, name: str) -> str:
     """Creates the callback URL in a step, because another worker may reach the server at a different address."""
 
-    async def ask() -> Any:
+    async def create_url() -> Any:
         path = f"{path_of('tasks', attempt.task['id'])}/callbacks"
         try:
-            with attempt.ending_if_lost():
+            with attempt.end_if_claim_lost():
                 return (await attempt.api.request("POST", path, {"name": name}))["url"]
         except MusterError as error:
             if error.code in ("invalid_payload", "limit_reached"):
@@ -246,7 +246,7 @@ async def url(attempt: Attempt, name: str) -> str:
         raise asyncio.CancelledError
 
     step = Step(f"url of {name}", id="url")
-    return str(await StepRun(attempt, step, ask, UNDECLARED).run(step.operation("")))
+    return str(await StepRun(attempt, step, create_url, UNDECLARED).run(step.operation("")))
 
 
 pin_class_paths(__name__, "muster_agents._events")

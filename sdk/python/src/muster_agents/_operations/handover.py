@@ -12,18 +12,18 @@ def is_handing_over(attempt: Attempt) -> bool:
 
 
 def has_running_step(attempt: Attempt, besides: Scope | None = None) -> bool:
-    scopes = (place.scope for place in attempt.running_steps)
+    scopes = (context.scope for context in attempt.running_steps)
     return any(scope is not besides and scope.is_open and scope.operation.kind == "step" for scope in scopes)
 
 
-async def hold_if_draining(attempt: Attempt, scope: Scope) -> None:
+async def block_if_draining(attempt: Attempt, scope: Scope) -> None:
     """Blocks a step until the supervisor releases the task, which it does when the other steps have finished.
 
     A step inside another step may begin, because the outer step could not finish without it.
     """
     if not attempt.stop.is_draining or any(outer.operation.kind == "step" for outer in scope.path[:-1]):
         return
-    if scope.contender and has_running_step(attempt, besides=scope):
+    if scope.race_operation and has_running_step(attempt, besides=scope):
         # The task cannot be released yet, and this branch must not lose its race because of the drain.
         return
 
@@ -35,7 +35,6 @@ async def hold_if_draining(attempt: Attempt, scope: Scope) -> None:
         await attempt.until(scope, lambda: False)
     except asyncio.CancelledError:
         if not scope.is_aborted:
-            # The handler's own timeout has expired. Recording the cancellation would skip a step that never
-            # got to run.
+            # The handler's own timeout has expired. Recording the cancellation would skip a step that never got to run.
             attempt.end("shutdown")
         raise

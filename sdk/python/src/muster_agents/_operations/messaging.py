@@ -25,7 +25,7 @@ async def request_once(
     """Runs a step that only sends requests to Muster. Its result must be JSON."""
 
     async def request() -> T:
-        with attempt.ending_if_lost():
+        with attempt.end_if_claim_lost():
             return await work()
         raise asyncio.CancelledError
 
@@ -33,15 +33,15 @@ async def request_once(
         return cast(T, await run_once(attempt, step, request, digest(arguments), is_effect=is_effect))
 
 
-async def discover(attempt: Attempt, capability: str, given: AgentFilter) -> list[DiscoveredAgent]:
-    filter = checked_json("a filter", given)
+async def discover(attempt: Attempt, capability: str, raw_filter: AgentFilter) -> list[DiscoveredAgent]:
+    filter = checked_json("a filter", raw_filter)
     step = Step(f"discover {checked_str('a capability', capability)}")
     return await request_once(attempt, step, lambda: agents.discover(attempt.api, capability, filter), filter)
 
 
-async def send(attempt: Attempt, agent: AgentTarget, type: str, given: Any) -> str:
+async def send(attempt: Attempt, agent: AgentTarget, type: str, payload: Any) -> str:
     recipient = agent_name(agent)
-    message = (recipient, checked_str("a message's type", type), checked_json("a payload", given))
+    message = (recipient, checked_str("a message's type", type), checked_json("a payload", payload))
 
     async def post() -> str:
         return await agents.send_message(attempt.api, *message, await request_key(attempt, *message))
@@ -49,8 +49,8 @@ async def send(attempt: Attempt, agent: AgentTarget, type: str, given: Any) -> s
     return await request_once(attempt, Step(f"send {type} to {recipient}"), post, *message, is_effect=True)
 
 
-async def publish(attempt: Attempt, channel: str, given: Any) -> None:
-    data = checked_json("the data to publish", given)
+async def publish(attempt: Attempt, channel: str, raw_data: Any) -> None:
+    data = checked_json("the data to publish", raw_data)
 
     async def post() -> None:
         path = f"{path_of('channels', channel).removeprefix('/api')}/publish"

@@ -12,15 +12,14 @@ from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 
 from .._attempt.attempt import Attempt
-from .._replay.scope import Reports, Scope, Wait
+from .._replay.scope import Scope, UsageReports, Wait
 from .._shared.documents import UsageReport
 from .._shared.errors import Fatal, MusterError
 from .._shared.options import Amount
 from .._shared.values import digest, now_ms
 from .waits import wait_until
 
-# A task keeps its slot during a wait of up to this length. A task that cannot be parked polls at this
-# interval.
+# A task keeps its slot during a wait of up to this length. A task that cannot be parked polls at this interval.
 _SHORT_WAIT_MS = 2_000
 # How often a step polls while other branches prevent its task from being parked.
 _POLL_MS = 5_000
@@ -28,72 +27,69 @@ _POLL_MS = 5_000
 # person whether to continue.
 _RULE_WAIT_MS_MAX = 60_000
 # How long a rate limit may keep a slot occupied in the middle of a step.
-_IN_PLACE_WAIT_MS_MAX = 300_000
+_MID_STEP_WAIT_MS_MAX = 300_000
 
-# True for steps that only record or deliver other work. Stopping them would lose work that is already paid
-# for.
-only_records: ContextVar[bool] = ContextVar("muster_only_records", default=False)
+# True for steps that only record or deliver other work. Stopping them would lose work that is already paid for.
+is_budget_exempt: ContextVar[bool] = ContextVar("muster_only_records", default=False)
 
 
 @contextmanager
 def exempt_from_budget() -> Iterator[None]:
-    """Lets the library's own steps begin although a budget is spent. They must not run the application's
-    code.
-    """
-    token = only_records.set(True)
+    """Lets the library's own steps begin although a budget is spent. They must not run the application's code."""
+    token = is_budget_exempt.set(True)
     try:
         yield
     finally:
         # The garbage collector closes an abandoned coroutine in another context.
         with suppress(ValueError):
-            only_records.reset(token)
+            is_budget_exempt.reset(token)
 
 
 # The event loop keeps only weak references to its tasks.
-_reporting: set[asyncio.Future[None]] = set()
+_running_reports: set[asyncio.Future[None]] = set()
 
 
 async def uninterrupted(reporting: Awaitable[None]) -> None:
     """Finishes a report even if the caller is cancelled. Some frameworks cancel again at every `await`."""
     running = asyncio.ensure_future(reporting)
-    _reporting.add(running)
-    running.add_done_callback(_reporting.discard)
+    _running_reports.add(running)
+    running.add_done_callback(_running_reports.discard)
     await asyncio.shield(running)
 
 
-async def _send(attempt: Attempt, report: UsageReport) -> None:
-    attempt.is_spent = (await attempt.report_usage(report))["is_spent"]
+async def _send_report(attempt: Attempt, report: UsageReport) -> None:
+    attempt.is_budget_spent = (await attempt.report_usage(report))["is_spent"]
 
 
 async def use(attempt: Attempt, amounts: Mapping[str, Amount | None]) -> None:
-    if report := _report(attempt, _scope_of(attempt), amounts, is_acquiring=False):
-        await _send(attempt, report)
+    if report := _report_unless_replayed(attempt, _current_scope(attempt), amounts, is_acquiring=False):
+        await _send_report(attempt, report)
 
 
 async def acquire(attempt: Attempt, amounts: Mapping[str, Amount | None]) -> None:
     attempt.raise_if_ended()
-    scope = _scope_of(attempt)
-    parkable = _if_parkable(scope)
-    if report := _report(attempt, scope, amounts, is_acquiring=True):
-        await _wait_for_room(attempt, parkable, report)
+    scope = _current_scope(attempt)
+    parkable_scope = _if_parkable(scope)
+    if report := _report_unless_replayed(attempt, scope, amounts, is_acquiring=True):
+        await _wait_for_capacity(attempt, parkable_scope, report)
 
 
-async def count(attempt: Attempt, amounts: Mapping[str, Amount | None]) -> None:
+async def count_usage(attempt: Attempt, amounts: Mapping[str, Amount | None]) -> None:
     """Like `use`, but always counts the usage, because the caller knows that it is real even during a replay."""
     if (report := _new_report(attempt, amounts))["amounts"]:
-        await uninterrupted(_send(attempt, report))
+        await uninterrupted(_send_report(attempt, report))
 
 
-async def acquire_in_place(attempt: Attempt, amounts: Mapping[str, Amount | None]) -> None:
+async def acquire_mid_step(attempt: Attempt, amounts: Mapping[str, Amount | None]) -> None:
     """Acquires capacity in the middle of work that parking would repeat.
 
     If a budget asks a person whether to continue, the work may finish without waiting for the answer.
     """
     attempt.raise_if_ended()
     report = _new_report(attempt, amounts)
-    end_ms = now_ms() + _IN_PLACE_WAIT_MS_MAX
+    end_ms = now_ms() + _MID_STEP_WAIT_MS_MAX
 
-    while ms := await _ask(attempt, report):
+    while ms := await _try_acquire(attempt, report):
         if ms > _RULE_WAIT_MS_MAX:
             await attempt.report_usage(report)
             return
@@ -106,22 +102,20 @@ async def acquire_in_place(attempt: Attempt, amounts: Mapping[str, Amount | None
 
 async def check_budget(attempt: Attempt, scope: Scope) -> None:
     """Waits until the budgets allow new work to begin."""
-    if attempt.checks_budget and not only_records.get():
+    if attempt.checks_budget and not is_budget_exempt.get():
         await wait_for_budget(attempt, scope)
 
 
 async def wait_for_budget(attempt: Attempt, scope: Scope) -> None:
-    await _wait_for_room(attempt, _if_parkable(scope), {"id": str(uuid.uuid4())})
+    await _wait_for_capacity(attempt, _if_parkable(scope), {"id": str(uuid.uuid4())})
 
 
-async def has_room(attempt: Attempt) -> bool:
-    """Returns whether new work may begin. If not, a budget that is set to ask a person has opened its
-    question.
-    """
-    return not await _ask(attempt, {"id": str(uuid.uuid4())})
+async def has_budget_capacity(attempt: Attempt) -> bool:
+    """Returns whether new work may begin. If not, a budget that is set to ask a person has opened its question."""
+    return not await _try_acquire(attempt, {"id": str(uuid.uuid4())})
 
 
-def _scope_of(attempt: Attempt) -> Scope | None:
+def _current_scope(attempt: Attempt) -> Scope | None:
     """Returns the caller's scope, or None in a LangGraph node or an abandoned try. Usage there still counts."""
     try:
         return attempt.scope()
@@ -129,23 +123,23 @@ def _scope_of(attempt: Attempt) -> Scope | None:
         return None
 
 
-def _reports_of(scope: Scope) -> Reports:
-    if not scope.reports or scope.reports.generation != scope.generation:
-        scope.reports = Reports(scope.generation)
-    return scope.reports
+def _reports_of(scope: Scope) -> UsageReports:
+    if not scope.usage_reports or scope.usage_reports.generation != scope.generation:
+        scope.usage_reports = UsageReports(scope.generation)
+    return scope.usage_reports
 
 
-def _filled(given: Mapping[str, Amount | None]) -> dict[str, str]:
-    return {meter: str(amount) for meter, amount in given.items() if amount is not None}
+def _amounts_as_text(raw_amounts: Mapping[str, Amount | None]) -> dict[str, str]:
+    return {meter: str(amount) for meter, amount in raw_amounts.items() if amount is not None}
 
 
-def _new_report(attempt: Attempt, given: Mapping[str, Amount | None]) -> UsageReport:
-    scope = _scope_of(attempt)
+def _new_report(attempt: Attempt, raw_amounts: Mapping[str, Amount | None]) -> UsageReport:
+    scope = _current_scope(attempt)
     step = scope.operation.label if scope and scope.parent else None
-    return {"id": str(uuid.uuid4()), "amounts": _filled(given), "step": step}
+    return {"id": str(uuid.uuid4()), "amounts": _amounts_as_text(raw_amounts), "step": step}
 
 
-def _has_paid(scope: Scope) -> bool:
+def _would_pay_again(scope: Scope) -> bool:
     """Returns whether a replay would repeat reported usage.
 
     A replay repeats all of a step, but only the part of the handler that follows its last operation.
@@ -155,21 +149,23 @@ def _has_paid(scope: Scope) -> bool:
 
 
 def _if_parkable(scope: Scope | None) -> Scope | None:
-    return None if not scope or any(map(_has_paid, scope.path)) else scope
+    return None if not scope or any(map(_would_pay_again, scope.path)) else scope
 
 
-def _is_passed_through(attempt: Attempt, scope: Scope) -> bool:
+def _was_passed_before(attempt: Attempt, scope: Scope) -> bool:
     """Returns whether an earlier attempt or task is known to have passed this point."""
     if scope.last_order:
         return scope.last_order <= attempt.last_inherited_order or (scope.is_replaying and not scope.parent)
-    return any(record["attempt"] != attempt.number for record in attempt.replay.records.inside(scope.key))
+    return any(
+        record["attempt"] != attempt.number for record in attempt.replay.records.children_of(scope.key)
+    )
 
 
-def _report(
-    attempt: Attempt, scope: Scope | None, given: Mapping[str, Amount | None], *, is_acquiring: bool
+def _report_unless_replayed(
+    attempt: Attempt, scope: Scope | None, raw_amounts: Mapping[str, Amount | None], *, is_acquiring: bool
 ) -> UsageReport | None:
     """Builds a usage report, or returns None for code that a replay or a retry merely passes through again."""
-    amounts = _filled(given)
+    amounts = _amounts_as_text(raw_amounts)
     report: UsageReport = {"id": str(uuid.uuid4()), "amounts": amounts}
     if not scope:
         return report
@@ -177,49 +173,51 @@ def _report(
     reports = _reports_of(scope)
     reports.has_acquired |= is_acquiring
     # A report that follows an operation may be about that operation's result, which a replay gets for free.
-    is_real = scope.parent is not None and (reports.has_acquired or not scope.last_order)
-    if not is_real and _is_passed_through(attempt, scope):
+    is_new_usage = scope.parent is not None and (reports.has_acquired or not scope.last_order)
+    if not is_new_usage and _was_passed_before(attempt, scope):
         return None
 
     if reports.last_order != scope.last_order:
         reports.last_order = scope.last_order
         reports.counts = Counter()
     failures = [scope.state.get("failures", 0), attempt.task.get("tries")] if scope.parent else []
-    place = digest([scope.key, scope.last_order, failures, amounts])
-    reports.counts[place] += 1
-    report["ticket"] = f"{place}-{reports.counts[place]}"
-    if scope.last_order and not is_real:
+    report_hash = digest([scope.key, scope.last_order, failures, amounts])
+    reports.counts[report_hash] += 1
+    report["ticket"] = f"{report_hash}-{reports.counts[report_hash]}"
+    if scope.last_order and not is_new_usage:
         report["id"] = report["ticket"]
     return report | {"step": scope.operation.label if scope.parent else None}
 
 
-async def _wait_for_room(attempt: Attempt, parkable: Scope | None, report: UsageReport) -> None:
-    while ms := await _ask(attempt, report):
-        await _pause(attempt, parkable, ms)
+async def _wait_for_capacity(attempt: Attempt, parkable_scope: Scope | None, report: UsageReport) -> None:
+    while ms := await _try_acquire(attempt, report):
+        await _pause(attempt, parkable_scope, ms)
 
 
 async def pause_for_budget(attempt: Attempt, ms: int) -> None:
     """Waits before the caller repeats a request that a budget has rejected."""
-    await _pause(attempt, _if_parkable(_scope_of(attempt)), ms)
+    await _pause(attempt, _if_parkable(_current_scope(attempt)), ms)
 
 
-async def _pause(attempt: Attempt, parkable: Scope | None, ms: int) -> None:
-    if not parkable or parkable.open or parkable.wait or ms <= _SHORT_WAIT_MS:
+async def _pause(attempt: Attempt, parkable_scope: Scope | None, ms: int) -> None:
+    if not parkable_scope or parkable_scope.open_children or parkable_scope.wait or ms <= _SHORT_WAIT_MS:
         await asyncio.sleep(min(ms, _SHORT_WAIT_MS) / 1000)
-    elif parkable.parent:
-        await wait_until(attempt, parkable, Wait(until=attempt.replay.now() + ms, is_backoff=True), _POLL_MS)
+    elif parkable_scope.parent:
+        await wait_until(
+            attempt, parkable_scope, Wait(until=attempt.replay.now() + ms, is_backoff=True), _POLL_MS
+        )
     else:
         attempt.park_for(ms)
-    attempt.raise_if_ended(parkable)
+    attempt.raise_if_ended(parkable_scope)
 
 
-async def _ask(attempt: Attempt, report: UsageReport) -> int:
+async def _try_acquire(attempt: Attempt, report: UsageReport) -> int:
     """Asks the server for capacity. Returns 0 if it was granted, and otherwise the milliseconds to wait."""
     try:
-        with attempt.ending_if_lost():
-            answer = await attempt.report_usage({**report, "acquire": True})
-            attempt.is_spent = answer["is_spent"]
-            return answer["wait_ms"]
+        with attempt.end_if_claim_lost():
+            response = await attempt.report_usage({**report, "acquire": True})
+            attempt.is_budget_spent = response["is_spent"]
+            return response["wait_ms"]
     except MusterError as error:
         if error.code != "budget_spent":
             raise

@@ -1,6 +1,4 @@
-"""Implements `task.negotiate` for the buyer. One step opens the negotiation, and one more step handles each
-change.
-"""
+"""Implements `task.negotiate` for the buyer. One step opens the negotiation, and one more step handles each change."""
 
 import functools
 from collections.abc import Mapping
@@ -24,7 +22,7 @@ from .steps import Step, idempotency_key
 _TASK_ENDED = "its task has ended"
 
 
-class _Standing(TypedDict):
+class _NegotiationState(TypedDict):
     """The state of a negotiation, as a step records it."""
 
     negotiation_id: str
@@ -38,9 +36,9 @@ class _Standing(TypedDict):
     amount: str
 
 
-def _standing(attempt: Attempt, negotiation: Negotiation) -> _Standing:
-    is_own_end = negotiation["ended_by"] == negotiation["client_agent_id"]
-    is_withdrawn = is_own_end and negotiation["reason"] == _TASK_ENDED
+def _to_state(attempt: Attempt, negotiation: Negotiation) -> _NegotiationState:
+    is_ended_by_buyer = negotiation["ended_by"] == negotiation["client_agent_id"]
+    is_withdrawn = is_ended_by_buyer and negotiation["reason"] == _TASK_ENDED
     return {
         "negotiation_id": negotiation["id"],
         "task_id": attempt.task["id"],
@@ -48,7 +46,7 @@ def _standing(attempt: Attempt, negotiation: Negotiation) -> _Standing:
         "reason": negotiation["reason"],
         "provider_agent_id": negotiation["provider_agent_id"],
         "agreement_id": negotiation["agreement_id"],
-        "amount": format_amount(Offers.of(negotiation).price),
+        "amount": format_amount(Offers.from_negotiation(negotiation).price),
     }
 
 
@@ -60,8 +58,8 @@ async def negotiate(
 
     seller = agent_name(agent)
     bid = micros_of(offer, "`offer`")
-    most = bid if limit is None else micros_of(limit, "`limit`")
-    if bid > most:
+    limit_micros = bid if limit is None else micros_of(limit, "`limit`")
+    if bid > limit_micros:
         raise Fatal(
             "`offer` must not be above `limit`: `offer` is your opening price, and `limit` is the most "
             "that you will pay"
@@ -70,54 +68,62 @@ async def negotiate(
     if (
         capability is None
         and isinstance(agent, Mapping)
-        and isinstance(found := agent.get("capability"), str)
+        and isinstance(agent_capability := agent.get("capability"), str)
     ):
-        capability = found
+        capability = agent_capability
 
     try:
-        end = await _bargain(attempt, seller, bid, most, capability)
-        while end["status"] in ("withdrawn", "expired"):
-            end = await _bargain(attempt, seller, bid, most, capability)
+        result = await _bargain(attempt, seller, bid, limit_micros, capability)
+        while result["status"] in ("withdrawn", "expired"):
+            result = await _bargain(attempt, seller, bid, limit_micros, capability)
     except NotFound as error:
         raise NoDeal(f"the agent {seller} was not found, or does not accept work from you") from error
 
-    if not end["agreement_id"]:
-        raise NoDeal(f"the negotiation with {seller} was rejected: {end['reason'] or 'no reason given'}")
-    if micros_of(end["amount"]) > most:
-        raise NoDeal(f"the agreed price of {end['amount']} is above the limit of {format_amount(most)}")
-    return Deal(end["agreement_id"], end["provider_agent_id"], capability, end["amount"])
+    if not result["agreement_id"]:
+        raise NoDeal(f"the negotiation with {seller} was rejected: {result['reason'] or 'no reason given'}")
+    if micros_of(result["amount"]) > limit_micros:
+        raise NoDeal(
+            f"the agreed price of {result['amount']} is above the limit of {format_amount(limit_micros)}"
+        )
+    return Deal(result["agreement_id"], result["provider_agent_id"], capability, result["amount"])
 
 
-async def _bargain(attempt: Attempt, seller: str, bid: int, limit: int, capability: str | None) -> _Standing:
+async def _bargain(
+    attempt: Attempt, seller: str, bid: int, limit: int, capability: str | None
+) -> _NegotiationState:
     """Runs one negotiation to its end.
 
     The keys of the later operations contain the negotiation's id, so parallel negotiations can run in any
     order.
     """
 
-    async def open() -> _Standing:
-        to = await agent_id(attempt.api, seller)
+    async def open() -> _NegotiationState:
+        seller_id = await agent_id(attempt.api, seller)
         terms = without_none(capability=capability)
         id = await idempotency_key(attempt)
-        return _standing(attempt, await attempt.negotiator.open(id, to, bid, terms, attempt.task["id"]))
+        return _to_state(
+            attempt, await attempt.negotiator.open(id, seller_id, bid, terms, attempt.task["id"])
+        )
 
     opening = Step(f"negotiate with {seller}")
-    standing = await request_once(attempt, opening, open, bid, limit, capability)
-    id = standing["negotiation_id"]
-    answer = functools.partial(_answer, attempt, id, limit, standing["task_id"])
-    while standing["status"] == "open":
+    state = await request_once(attempt, opening, open, bid, limit, capability)
+    id = state["negotiation_id"]
+    respond = functools.partial(_respond, attempt, id, limit, state["task_id"])
+    while state["status"] == "open":
         await receive(attempt, DEAL_PREFIX + id, None, ...)
-        standing = await request_once(attempt, Step("answer the seller", id=id), answer)
-    return standing
+        state = await request_once(attempt, Step("answer the seller", id=id), respond)
+    return state
 
 
-async def _answer(attempt: Attempt, id: str, limit: int, opener: str) -> _Standing:
+async def _respond(attempt: Attempt, id: str, limit: int, opening_task_id: str) -> _NegotiationState:
     """Responds to the current state on the server, because one event can stand for several moves or for none."""
     negotiation = await attempt.negotiator.read(id)
     is_own_turn = negotiation["offers"][-1]["agent_id"] == negotiation["provider_agent_id"]
     if negotiation["status"] == "open" and is_own_turn:
-        negotiation = await attempt.negotiator.move(negotiation, buyer_move(Offers.of(negotiation), limit))
+        negotiation = await attempt.negotiator.move(
+            negotiation, buyer_move(Offers.from_negotiation(negotiation), limit)
+        )
     # This fails the step. If the handler does not catch it, a retry runs the step again and opens a new negotiation.
-    if negotiation["status"] == "expired" and opener == attempt.task["id"]:
+    if negotiation["status"] == "expired" and opening_task_id == attempt.task["id"]:
         raise NoDeal(f"the negotiation with {negotiation['provider_agent_id']} has expired")
-    return _standing(attempt, negotiation)
+    return _to_state(attempt, negotiation)

@@ -11,8 +11,8 @@ from .._shared.documents import Answer, Question
 from .._shared.encoding import checked_depth
 from .._shared.errors import Fatal, MusterError, ReplayDiverged
 from .._shared.parts import ToolCallPart, ToolResultPart
-from .._shared.values import Duration, as_text, digest, milliseconds, ms_of
-from .rivals import order_outcome, order_timer
+from .._shared.values import Duration, as_text, digest, milliseconds, timestamp_ms
+from .race_waits import await_turn_for_outcome, await_turn_for_timer
 
 # The server allows 128 characters in a question's id. The rest is reserved for a suffix.
 _QUESTION_ID_CHARS = 120
@@ -23,21 +23,23 @@ formerly_asked_client: ContextVar[bool] = ContextVar("muster_formerly_asked_clie
 
 
 async def ask(attempt: Attempt, id: str | None, question: Question, timeout: Duration | None) -> Any:
-    return (await whole_answer(attempt, id, question, timeout)).get("value")
+    return (await ask_for_answer_part(attempt, id, question, timeout)).get("value")
 
 
-async def whole_answer(
+async def ask_for_answer_part(
     attempt: Attempt, id: str | None, question: Question, timeout: Duration | None
 ) -> Answer:
     expires_ms = None if timeout is None else max(1, milliseconds(timeout))
-    asked = digest(checked_depth("a question", question))
-    name = str(id or asked)
+    question_digest = digest(checked_depth("a question", question))
+    name = str(id or question_digest)
     kind: Kind = "approval" if question["kind"] == "approval" else "question"
-    operation = Operation(f"question:{name}", kind, str(id or kind), asked)
+    operation = Operation(f"question:{name}", kind, str(id or kind), question_digest)
 
     async with attempt.operation(operation) as (scope, record):
-        former = digest({**question, "to": "client"}) if formerly_asked_client.get() else asked
-        if record and record.get("digest") not in (asked, former):
+        legacy_digest = (
+            digest({**question, "to": "client"}) if formerly_asked_client.get() else question_digest
+        )
+        if record and record.get("digest") not in (question_digest, legacy_digest):
             raise ReplayDiverged(
                 f"the question {name!r} differs from what an earlier attempt asked. A replay must ask "
                 "exactly the same question. If the content can vary, compute it in a step"
@@ -45,7 +47,7 @@ async def whole_answer(
         if is_finished(record):
             await attempt.replay_output(scope, record)
         else:
-            await _run(attempt, scope, record, name, question, expires_ms)
+            await _ask_and_record(attempt, scope, record, name, question, expires_ms)
 
         answer: Answer = decode_result(attempt.replay.records.get(scope.key))
         if "error" in answer:
@@ -53,7 +55,7 @@ async def whole_answer(
         return answer
 
 
-async def _run(
+async def _ask_and_record(
     attempt: Attempt, scope: Scope, record: Record, name: str, question: Question, expires_ms: int | None
 ) -> None:
     call: ToolCallPart | None = None
@@ -65,7 +67,7 @@ async def _run(
 
     if record.get("status") == "waiting":
         id = record["question"]
-        scope.final = [call] if call else []
+        scope.permanent_parts = [call] if call else []
     else:
         id = _unused_id(attempt, name[:_QUESTION_ID_CHARS])
         await attempt.begin(scope, {"question": id}, call)
@@ -96,28 +98,25 @@ async def _await_answer(attempt: Attempt, scope: Scope, question: Question, expi
     id = question["id"]
     outcomes = attempt.outcomes
     if expiry := attempt.task.get("expired_questions", {}).get(id):
-        await order_timer(attempt, scope, ms_of(expiry))
-        # No other branch won before the question expired. The server fails a task that parks with an expired
-        # question.
+        await await_turn_for_timer(attempt, scope, timestamp_ms(expiry))
+        # No other branch won before the question expired. The server fails a task that parks with an expired question.
         attempt.park_for(1)
         attempt.raise_if_ended(scope)
 
     outcomes.listen(f"question:{id}", lambda: attempt.wake(scope))
-    is_open = any(asked["id"] == id for asked in attempt.task.get("questions") or ())
+    is_open = any(open_question["id"] == id for open_question in attempt.task.get("questions") or ())
     if not outcomes.answer(id) and not is_open:
         try:
             await attempt.send("renew", questions=[question], expires_ms=expires_ms)
         except MusterError as error:
             attempt.raise_if_ended(scope)
-            # The library's ids are always valid, so the server rejects one only if the question is already
-            # answered.
+            # The library's ids are always valid, so the server rejects one only if the question is already answered.
             if error.details.get("field") != "questions[0].id":
                 raise Fatal(str(error)) from error
-            # The server finds the answer through the record, which is still unsent if it came from a
-            # checkpoint.
+            # The server finds the answer through the record, which is still unsent if it came from a checkpoint.
             await attempt.save(scope)
             await outcomes.refresh()
 
     await attempt.wait(scope, Wait(question=id), lambda: outcomes.answer(id))
-    await order_outcome(attempt, scope, outcomes.time_of(f"question:{id}"))
+    await await_turn_for_outcome(attempt, scope, outcomes.time_of(f"question:{id}"))
     return outcomes.answer(id)

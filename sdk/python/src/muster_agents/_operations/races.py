@@ -6,12 +6,12 @@ from collections.abc import Mapping
 from typing import Any, NamedTuple
 
 from .._attempt.attempt import Attempt
-from .._replay.namesakes import PARTIAL
+from .._replay.record_matching import PARTIAL_PREFIX
 from .._replay.records import is_finished
-from .._replay.results import Declared
+from .._replay.results import DeclaredType
 from .._replay.scope import Operation, Scope
 from .._shared.class_paths import pin_class_paths
-from .._shared.errors import ReplayDiverged, describe
+from .._shared.errors import ReplayDiverged, describe_error
 from .steps import Step, StepRun, Work
 
 
@@ -22,26 +22,30 @@ class Winner(NamedTuple):
     value: Any
 
 
-async def _first_of(attempt: Attempt, race: Scope, branches: Mapping[str, Work]) -> Winner:
+async def _run_branches(attempt: Attempt, race: Scope, branches: Mapping[str, Work]) -> Winner:
     replay = attempt.replay
     recorded = [name for name in branches if is_finished(replay.records.get(f"{race.key}/branch:{name}#1"))]
     winners = recorded[:1]
-    if not winners and (own := replay.records.get(race.key)).get("status") == "completed":
+    if not winners and (earlier := replay.records.get(race.key)).get("status") == "completed":
         raise ReplayDiverged(
-            f"the race {own['name']!r} no longer has the branch {own['result']!r}. That branch won the race in "
+            f"the race {earlier['name']!r} no longer has the branch {earlier['result']!r}. That branch won the race in "
             "an earlier attempt, so the replay needs it. Add the branch back to the arguments of task.race()"
         )
 
-    def settle(name: str, winner: Scope) -> None:
+    def declare_winner(name: str, winner: Scope) -> None:
         winners.append(name)
-        losers = race.open - {winner}
-        attempt.aborted([aborted for loser in losers for aborted in replay.abort(loser)])
+        losers = race.open_children - {winner}
+        attempt.end_aborted([aborted for loser in losers for aborted in replay.abort(loser)])
         for other in running.keys() - {name}:
             running[other].cancel()
 
     def run(name: str) -> asyncio.Task[Any]:
         branch = StepRun(
-            attempt, Step(name), branches[name], Declared(is_exact=True), functools.partial(settle, name)
+            attempt,
+            Step(name),
+            branches[name],
+            DeclaredType(is_exact=True),
+            functools.partial(declare_winner, name),
         )
         return asyncio.create_task(branch.run(Operation(f"branch:{name}", "branch", name), race))
 
@@ -58,7 +62,7 @@ async def _first_of(attempt: Attempt, race: Scope, branches: Mapping[str, Work])
 async def race(attempt: Attempt, id: str | None, branches: Mapping[str, Work]) -> Winner:
     replay = attempt.replay
     label = ", ".join(branches)
-    operation = Operation(f"race:{id or label}", "race", label, PARTIAL, None if id else "step")
+    operation = Operation(f"race:{id or label}", "race", label, PARTIAL_PREFIX, None if id else "step")
 
     async with attempt.operation(operation) as (scope, record):
         is_new = not is_finished(record)
@@ -66,16 +70,16 @@ async def race(attempt: Attempt, id: str | None, branches: Mapping[str, Work]) -
         async def withdraw() -> None:
             attempt.raise_if_ended(scope)
             if is_new:
-                attempt.wake(*attempt.inboxes.withdraw_inside(scope.key, replay.records))
+                attempt.wake(*attempt.event_queues.withdraw_inside(scope.key, replay.records))
                 replay.withdraw_inside(scope.key)
             if is_new and replay.records.has_pending:
                 await attempt.save(scope)
 
         try:
-            winner = await _first_of(attempt, scope, branches)
+            winner = await _run_branches(attempt, scope, branches)
         except Exception as error:
             await withdraw()
-            replay.note_failure(scope, error, {"error": describe(error)} if is_new else None)
+            replay.record_failure(scope, error, {"error": describe_error(error)} if is_new else None)
             raise
         await withdraw()
         if is_new:

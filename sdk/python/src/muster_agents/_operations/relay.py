@@ -12,36 +12,36 @@ from contextlib import aclosing, asynccontextmanager, suppress
 
 from .._attempt.attempt import Attempt, log
 from .._attempt.children import has_ended
-from .._replay.outbox import append
+from .._replay.child_stream import ChildStream
+from .._replay.outbox import append_part
 from .._replay.records import RecordChanges, state_of
-from .._replay.relayed import ChildStream
 from .._replay.scope import Scope, Wait
 from .._rest.api import path_of
 from .._shared.errors import MusterError, Unavailable
 
-# After this much silence, the relay checks whether the child is running. It then checks at the longer
-# interval.
-_FIRST_LOOK_SECONDS = 1
-_LOOK_SECONDS = 5
+# After this much silence, the relay checks whether the child is running. It then checks at the longer interval.
+_FIRST_CHECK_SECONDS = 1
+_CHECK_SECONDS = 5
 _PAUSE_MS = 5_000
 
 
 class Relay:
-    def __init__(self, attempt: Attempt, scope: Scope, child: str) -> None:
+    def __init__(self, attempt: Attempt, scope: Scope, child_id: str) -> None:
         record = attempt.replay.records.get(scope.key)
         # A retried task inherits the records, but not the stream that they describe.
-        self._stream = ChildStream(child, state_of(record) if record["attempt"] else {})
+        self._stream = ChildStream(child_id, state_of(record) if record["attempt"] else {})
         self._attempt = attempt
         self._scope = scope
-        self._child = child
+        self._child_id = child_id
         self._is_child_running = True
-        self._look_at = 0.0
+        self._next_check_at = 0.0
         self._tasks: list[asyncio.Task[None]] = []
 
     @asynccontextmanager
     async def until_child_ends(self) -> AsyncIterator[None]:
-        """Enters the block when the child has ended, and writes its remaining parts on exit. The block
-        decides any race.
+        """Enters the block when the child has ended, and writes its remaining parts on exit.
+
+        The block decides any race.
         """
         attempt = self._attempt
         scope = self._scope
@@ -54,10 +54,10 @@ class Relay:
             await attempt.until(scope, lambda: self._stream.has_ended)
             await self._write()
         except asyncio.CancelledError:
-            if scope.unfinished and not attempt.has_ended and attempt.replay.may_commit(scope):
+            if scope.unfinished_parts and not attempt.has_ended and attempt.replay.may_commit(scope):
                 # The handler has cancelled the call. Its next commit would make these parts permanent without
                 # recording how far they go.
-                self._record_final()
+                self._record_permanent()
                 attempt.replay.commit(scope, [scope.key])
                 attempt.send_outbox()
             raise
@@ -68,32 +68,32 @@ class Relay:
 
     def _has_work(self) -> bool:
         stream = self._stream
-        return bool(stream.restart) or (stream.has_parts and self._attempt.replay.may_send(self._scope))
+        return bool(stream.restart_seq) or (stream.has_parts and self._attempt.replay.may_send(self._scope))
 
     def _keeps_slot(self) -> bool:
         """Returns whether the task stays on the worker to relay parts.
 
         While other branches are open, the parts would be buffered anyway, so the call waits like any other.
         """
-        expects_parts = self._is_child_running or not self._stream.is_current
+        expects_parts = self._is_child_running or not self._stream.is_caught_up
         return expects_parts and self._attempt.replay.may_send(self._scope)
 
     async def _follow(self) -> None:
         attempt = self._attempt
         scope = self._scope
 
-        def has_news() -> bool:
-            return bool(attempt.outcomes.child(self._child)) or self._has_work()
+        def can_continue() -> bool:
+            return bool(attempt.outcomes.child(self._child_id)) or self._has_work()
 
-        while not attempt.outcomes.child(self._child):
+        while not attempt.outcomes.child(self._child_id):
             if self._has_work():
                 await self._write()
             elif self._keeps_slot():
                 self._start()
-                await attempt.until(scope, lambda: has_news() or not self._keeps_slot())
+                await attempt.until(scope, lambda: can_continue() or not self._keeps_slot())
             else:
                 await attempt.wait(
-                    scope, Wait(children=[self._child]), lambda: has_news() or self._keeps_slot()
+                    scope, Wait(children=[self._child_id]), lambda: can_continue() or self._keeps_slot()
                 )
 
     async def _write(self) -> None:
@@ -101,50 +101,49 @@ class Relay:
         attempt = self._attempt
         scope = self._scope
         stream = self._stream
-        if stream.restart:
-            self._record()
-            # The attempt ends at once, because another branch's commit would make the discarded parts
-            # permanent.
+        if stream.restart_seq:
+            self._record_progress()
+            # The attempt ends at once, because another branch's commit would make the discarded parts permanent.
             attempt.park_for(1)
 
         attempt.raise_if_ended(scope)
         while stream.has_parts:
             seq, part = stream.take()
             if part["type"] == "step":
-                if scope.unfinished and not stream.has_ended:
-                    return await attempt.commit(scope, lambda: [self._record_final()])
-            elif seq <= stream.relayed:
-                append(scope.final, part)
+                if scope.unfinished_parts and not stream.has_ended:
+                    return await attempt.commit(scope, lambda: [self._record_permanent()])
+            elif seq <= stream.relayed_seq:
+                append_part(scope.permanent_parts, part)
             else:
                 attempt.replay.write(scope, part)
         attempt.send_outbox()
 
-    def _record(self) -> str:
+    def _record_progress(self) -> str:
         changes: RecordChanges = {"status": "waiting", "state": self._stream.state}
         return self._attempt.replay.record(self._scope, changes)["key"]
 
-    def _record_final(self) -> str:
-        self._stream.make_final()
-        return self._record()
+    def _record_permanent(self) -> str:
+        self._stream.make_permanent()
+        return self._record_progress()
 
     def _start(self) -> None:
         if not self._tasks:
-            self._look_at = time.monotonic() + _FIRST_LOOK_SECONDS
+            self._next_check_at = time.monotonic() + _FIRST_CHECK_SECONDS
             self._tasks = [asyncio.create_task(self._read()), asyncio.create_task(self._watch_child())]
 
     async def _read(self) -> None:
         attempt = self._attempt
-        path = f"{path_of('tasks', self._child)}/stream?parts=true"
+        path = f"{path_of('tasks', self._child_id)}/stream?parts=true"
         try:
             async with aclosing(attempt.api.events(path, "0")) as events:
                 while not self._stream.has_ended:
                     name, event = await anext(events)
                     if name == "stream.joined" and event["truncated"]:
-                        self._stream.finish_from(await attempt.api.turn(self._child))
+                        self._stream.finish_from(await attempt.api.turn(self._child_id))
                     else:
                         self._stream.add(name, event)
                     self._is_child_running = True
-                    self._look_at = time.monotonic() + _FIRST_LOOK_SECONDS
+                    self._next_check_at = time.monotonic() + _FIRST_CHECK_SECONDS
                     attempt.wake(self._scope)
         except Unavailable as error:
             log.warning("task %s: cannot read the stream of a child task: %s", attempt.task["id"], error)
@@ -160,21 +159,20 @@ class Relay:
         next claim wakes it.
         """
         while True:
-            if (seconds := self._look_at - time.monotonic()) > 0:
-                await asyncio.sleep(min(seconds, _FIRST_LOOK_SECONDS))
+            if (seconds := self._next_check_at - time.monotonic()) > 0:
+                await asyncio.sleep(min(seconds, _FIRST_CHECK_SECONDS))
                 continue
-            self._look_at = time.monotonic() + _LOOK_SECONDS
+            self._next_check_at = time.monotonic() + _CHECK_SECONDS
             seq = self._stream.read_seq
             with suppress(MusterError):
-                child = await self._attempt.api.request("GET", path_of("tasks", self._child))
+                child = await self._attempt.api.request("GET", path_of("tasks", self._child_id))
                 # A child that is assigned to a specific agent stays `in_progress` when its worker is lost.
                 is_waiting = child["status"] == "pending" or child.get("waiting_for")
                 self._is_child_running = not is_waiting or self._stream.read_seq > seq
-                # The server only notifies the agent that created the child, which may not be this worker's
-                # agent.
+                # The server only notifies the agent that created the child, which may not be this worker's agent.
                 if has_ended(child):
                     self._attempt.outcomes.child_ended(child)
-            if self._scope.unfinished and self._attempt.children.are_blocked:
+            if self._scope.unfinished_parts and self._attempt.children.are_blocked:
                 # Another branch cannot commit while these parts are unfinished, and would keep the slot that
                 # the child needs.
                 self._attempt.park_for(_PAUSE_MS)

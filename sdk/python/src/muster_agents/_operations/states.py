@@ -20,9 +20,9 @@ def _is_turn(attempt: Attempt) -> bool:
 async def read_state(attempt: Attempt, name: str) -> Any:
     if not _is_turn(attempt):
         return {}
-    with attempt.ending_if_lost():
-        found = await attempt.api.request("GET", _path(attempt), name=name)
-        return {} if found["state"] is None else found["state"]
+    with attempt.end_if_claim_lost():
+        response = await attempt.api.request("GET", _path(attempt), name=name)
+        return {} if response["state"] is None else response["state"]
     raise asyncio.CancelledError
 
 
@@ -42,7 +42,7 @@ async def send_states(attempt: Attempt) -> None:
     if not _is_turn(attempt):
         return
     for name, state in attempt.states.items():
-        with attempt.ending_if_lost():
+        with attempt.end_if_claim_lost():
             await attempt.api.request(
                 "PUT", _path(attempt), {"attempt": attempt.number, "name": name, "state": state}
             )

@@ -11,18 +11,18 @@ from dataclasses import KW_ONLY, dataclass
 from typing import Any, TypedDict
 
 from .._attempt.attempt import Attempt, node_key
-from .._replay.contenders import Backoff
+from .._replay.race_order import Backoff
 from .._replay.records import Record, RecordChanges, RecordState, is_finished, state_of
-from .._replay.results import Declared, decode_result, encode_result
+from .._replay.results import DeclaredType, decode_result, encode_result
 from .._replay.scope import Operation, Scope, Wait
 from .._shared.class_paths import pin_class_paths
-from .._shared.errors import Fatal, Retry, RetryLater, TimedOut, describe, printable
+from .._shared.errors import Fatal, Retry, RetryLater, TimedOut, describe_error, printable
 from .._shared.values import Duration, Object, copy_json, milliseconds, without_none
-from .handover import hold_if_draining
+from .handover import block_if_draining
 from .meters import check_budget
-from .rivals import order_branch, order_step, order_timer
-from .started import continue_children_in
-from .waits import make_time, make_time_again, wait_until
+from .race_waits import await_turn_for_step, await_turn_for_timer, await_turn_to_win
+from .started_children import continue_children_in
+from .waits import extend_deadline, extend_deadline_for_retry, wait_until
 
 _TIMEOUT_MARGIN_SECONDS = 5
 _BACKOFF_MS_MAX = 600_000
@@ -88,27 +88,26 @@ class StepRun:
     attempt: Attempt
     step: Step
     work: Work
-    declared: Declared
+    declared: DeclaredType
     # Called just before the outcome is recorded.
     on_settled: Callable[[Scope], None] = lambda _: None
     # Whether a worker that is shutting down leaves the step to another worker. The library's own steps are
     # short, so they always run.
-    waits_in_drain: bool = False
+    is_blocked_by_drain: bool = False
 
     async def run(self, operation: Operation, within: Scope | None = None) -> Any:
         attempt = self.attempt
         async with attempt.operation(operation, within) as (scope, record):
-            # A withdrawn step may never call its function again, because it first waits to be cancelled as
-            # before.
+            # A withdrawn step may never call its function again, because it first waits to be cancelled as before.
             if is_finished(record) or record.get("status") == "withdrawn":
                 await continue_children_in(attempt, scope)
             if is_finished(record):
-                return await self._replayed(scope, record)
+                return await self._replay_outcome(scope, record)
 
-            encoded = await self._result(scope, record)
+            encoded = await self._run_with_retries(scope, record)
             attempt.raise_if_ended(scope)
             await self._settle(scope)
-            attempt.report_left_behind(scope)
+            attempt.report_skipped_records(scope)
             await self._finish(scope, {"status": "completed", **encoded})
             return decode_result(encoded, self.declared)
 
@@ -117,33 +116,33 @@ class StepRun:
 
     async def _settle(self, scope: Scope) -> None:
         if scope.operation.kind == "branch":
-            await order_branch(self.attempt, scope)
+            await await_turn_to_win(self.attempt, scope)
         self.on_settled(scope)
 
-    async def _replayed(self, scope: Scope, record: Record) -> Any:
+    async def _replay_outcome(self, scope: Scope, record: Record) -> Any:
         await self.attempt.replay_output(scope, record)
         if record["status"] == "completed":
             return decode_result(record, self.declared)
-        error = _restore(json.loads(state_of(record).get("thrown", "{}")))
-        self.attempt.replay.note_failure(scope, error)
+        error = _restore_exception(json.loads(state_of(record).get("thrown", "{}")))
+        self.attempt.replay.record_failure(scope, error)
         raise error
 
-    async def _result(self, scope: Scope, record: Record) -> RecordChanges:
-        began = time.monotonic()
+    async def _run_with_retries(self, scope: Scope, record: Record) -> RecordChanges:
+        started_at = time.monotonic()
         status = record.get("status")
         state = state_of(record)
 
         try:
             if status == "waiting":
-                await make_time_again(self.attempt, record)
+                await extend_deadline_for_retry(self.attempt, record)
                 await self._back_off(scope, state.get("until", 0), needs_new_attempt=False)
             await await_same_cancellation(record)
             while True:
                 if scope.operation.kind == "step":
                     await check_budget(self.attempt, scope)
-                    await order_step(self.attempt, scope)
-                if self.waits_in_drain:
-                    await hold_if_draining(self.attempt, scope)
+                    await await_turn_for_step(self.attempt, scope)
+                if self.is_blocked_by_drain:
+                    await block_if_draining(self.attempt, scope)
                 try:
                     value = await self._try_once(scope)
                     self.attempt.replay.check_output(scope)
@@ -153,8 +152,8 @@ class StepRun:
                     await self._retry_or_raise(scope, error)
         except asyncio.CancelledError as error:
             self.attempt.raise_if_ended(scope)
-            state = {"cancelled_after": time.monotonic() - began}
-            self.attempt.replay.note_failure(scope, error, {"status": "withdrawn", "state": state})
+            state = {"cancelled_after": time.monotonic() - started_at}
+            self.attempt.replay.record_failure(scope, error, {"status": "withdrawn", "state": state})
             raise
 
     async def _try_once(self, scope: Scope) -> Any:
@@ -170,7 +169,7 @@ class StepRun:
 
         if not was_running:
             return running.result()
-        attempt.aborted(attempt.replay.abandon_try(scope))
+        attempt.end_aborted(attempt.replay.abandon_try(scope))
         raise TimedOut(f"step {self.step.name!r} took longer than {seconds:g} seconds")
 
     def _delay_ms(self, error: Exception, failures: int) -> int | None:
@@ -181,8 +180,8 @@ class StepRun:
             return None
         if isinstance(error, Retry):
             return error.after_ms
-        first = milliseconds(self.step.backoff)
-        return min(first << min(failures, 30), max(first, _BACKOFF_MS_MAX))
+        first_delay_ms = milliseconds(self.step.backoff)
+        return min(first_delay_ms << min(failures, 30), max(first_delay_ms, _BACKOFF_MS_MAX))
 
     async def _retry_or_raise(self, scope: Scope, error: Exception) -> None:
         attempt = self.attempt
@@ -191,52 +190,51 @@ class StepRun:
         delay_ms = self._delay_ms(error, failures)
         if delay_ms is None:
             await self._settle(scope)
-            state: RecordState = {"thrown": json.dumps(_copy_of(error))}
+            state: RecordState = {"thrown": json.dumps(_serialize_exception(error))}
             if self.step.retries is not None and not isinstance(error, Fatal):
                 state["exhausted"] = True
-            replay.note_failure(scope, error, {"error": describe(error), "state": state})
+            replay.record_failure(scope, error, {"error": describe_error(error), "state": state})
             raise error
 
-        attempt.aborted(replay.abandon_try(scope))
+        attempt.end_aborted(replay.abandon_try(scope))
         needs_new_attempt = replay.restart(scope, error)
         until = replay.now() + delay_ms
         if not isinstance(error, RetryLater):
             scope.state["failures"] = failures + 1
 
         state = {"until": until}
-        if scope.contender:
-            state["at"] = scope.contender.position(until).time
-        replay.record(scope, {"status": "waiting", "error": describe(error), "state": state})
+        if scope.race_operation:
+            state["at"] = scope.race_operation.position(until).time
+        replay.record(scope, {"status": "waiting", "error": describe_error(error), "state": state})
         await attempt.save(scope)
-        await make_time(attempt, delay_ms)
+        await extend_deadline(attempt, delay_ms)
         await self._back_off(scope, until, needs_new_attempt)
 
     async def _back_off(self, scope: Scope, until: int, needs_new_attempt: bool) -> None:
         at = state_of(self.attempt.replay.records.get(scope.key)).get("at", until)
-        if scope.contender:
-            scope.contender.backoff = Backoff(at, until, scope.started_ms)
+        if scope.race_operation:
+            scope.race_operation.backoff = Backoff(at, until, scope.started_ms)
         await wait_until(
             self.attempt, scope, Wait(until=until, is_backoff=True, needs_new_attempt=needs_new_attempt)
         )
-        if contender := scope.contender:
-            await order_timer(self.attempt, scope, at)
-            contender.resume(self.attempt.replay.now(), has_waited=True)
+        if race_operation := scope.race_operation:
+            await await_turn_for_timer(self.attempt, scope, at)
+            race_operation.resume(self.attempt.replay.now(), has_waited=True)
             self.attempt.changed.notify()
         scope.tries += 1
         scope.is_recorded = False
 
 
 async def await_same_cancellation(record: Record) -> None:
-    """If an earlier attempt cancelled the operation, for example by a timeout, waits for that to happen
-    again.
-    """
+    """If an earlier attempt cancelled the operation, for example by a timeout, waits for that to happen again."""
     if record.get("status") == "withdrawn" and "cancelled_after" in (state := state_of(record)):
         await asyncio.sleep(state["cancelled_after"] + _TIMEOUT_MARGIN_SECONDS)
 
 
 async def idempotency_key(attempt: Attempt) -> str:
-    """Returns the step's random key. It is stored before use, so it does not depend on how a replay matches
-    the step.
+    """Returns the step's random key.
+
+    It is stored before use, so it does not depend on how a replay matches the step.
     """
     if key_of_node := node_key.get():
         return key_of_node()
@@ -251,7 +249,7 @@ async def idempotency_key(attempt: Attempt) -> str:
     return scope.state["idempotency_key"]
 
 
-class _Thrown(TypedDict, total=False):
+class _StoredException(TypedDict, total=False):
     """A stored exception. `classes` has the module and name of its class and of each base class."""
 
     classes: list[list[str]]
@@ -259,7 +257,7 @@ class _Thrown(TypedDict, total=False):
     message: str
 
 
-def _copy_of(error: Exception) -> _Thrown:
+def _serialize_exception(error: Exception) -> _StoredException:
     attributes: Object = {"args": [printable(error)]}
     built_in = without_none(
         **{name: getattr(error, name, None) for name in ("args", "errno", "strerror", "filename")}
@@ -271,21 +269,19 @@ def _copy_of(error: Exception) -> _Thrown:
     return {"classes": classes, "attributes": attributes, "message": printable(error)}
 
 
-def _restore(described: _Thrown) -> Exception:
-    """Rebuilds an exception as the most specific class that is loaded. Nothing is imported, and no `__init__`
-    runs.
-    """
-    for module, name in described.get("classes", []):
+def _restore_exception(stored: _StoredException) -> Exception:
+    """Rebuilds an exception as the most specific class that is loaded. Nothing is imported, and no `__init__` runs."""
+    for module, name in stored.get("classes", []):
         found = getattr(sys.modules.get(module), name, None)
         if isinstance(found, type) and issubclass(found, Exception):
             with contextlib.suppress(Exception):
                 error: Exception = found.__new__(found)
-                for attribute, value in described["attributes"].items():
+                for attribute, value in stored["attributes"].items():
                     setattr(error, attribute, value)
-                if str(error) != described["message"]:
-                    error.args = (described["message"],)
+                if str(error) != stored["message"]:
+                    error.args = (stored["message"],)
                 return error
-    return Exception(described.get("message"))
+    return Exception(stored.get("message"))
 
 
 pin_class_paths(__name__, "muster_agents._steps")

@@ -6,9 +6,9 @@ from .._attempt.attempt import Attempt
 from .._rest.api import path_of
 from .._rest.attachments import Attachments
 from .._rest.transfers import Transfers
-from .._rest.uploads import FileData, name_of
+from .._rest.uploads import FileData, upload_name
 from .._shared.documents import Turn
-from .._shared.file_values import StoredFile, part_of
+from .._shared.file_values import StoredFile, to_file_part
 from .._shared.parts import FilePart
 from .background import run_once
 from .steps import Step
@@ -23,24 +23,25 @@ async def read_turns(
 ) -> list[Turn]:
     """Returns the earlier turns, followed by the current turn without its output."""
     path = f"{path_of('tasks', attempt.task['id'])}/history"
-    *earlier, own = await attempt.api.turns(path, after=after, last=last, files="reference")
+    *earlier, current = await attempt.api.turns(path, after=after, last=last, files="reference")
     attachments = attachments or Attachments(transfers_of(attempt))
-    return await attachments.load_turns([*earlier, {**own, "parts": []}])
+    return await attachments.load_turns([*earlier, {**current, "parts": []}])
 
 
 async def upload(
-    attempt: Attempt, data: FileData, name: str | None, media_type: str | None, *, is_shown: bool
+    attempt: Attempt, data: FileData, name: str | None, media_type: str | None, *, writes_part: bool
 ) -> StoredFile:
-    """Uploads in a step. The content is not hashed, because a replay may produce different bytes, such as a
-    new date.
+    """Uploads in a step.
+
+    The content is not hashed, because a replay may produce different bytes, such as a new date.
     """
-    name = name_of(data, name)
+    name = upload_name(data, name)
 
     async def store() -> StoredFile:
         file = await transfers_of(attempt).upload(data, name, media_type)
-        if is_shown:
-            await attempt.write(cast(FilePart, part_of(file)))
+        if writes_part:
+            await attempt.write(cast(FilePart, to_file_part(file)))
         return file
 
-    step = Step("write a file" if is_shown else "upload a file")
+    step = Step("write a file" if writes_part else "upload a file")
     return cast(StoredFile, await run_once(attempt, step, store, name))

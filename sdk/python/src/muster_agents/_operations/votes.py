@@ -1,6 +1,4 @@
-"""Implements `task.vote`, which opens a team's vote in a step and waits for the event that contains the
-result.
-"""
+"""Implements `task.vote`, which opens a team's vote in a step and waits for the event that contains the result."""
 
 import math
 from collections.abc import Sequence
@@ -8,7 +6,7 @@ from typing import cast
 
 from .._attempt.attempt import Attempt
 from .._rest.api import Api, path_of
-from .._rest.targets import ID
+from .._rest.targets import UUID_PATTERN
 from .._shared.encoding import checked_str
 from .._shared.errors import Conflict, Fatal, NotFound
 from .._shared.values import Duration, milliseconds
@@ -20,10 +18,12 @@ _DAY_SECONDS = 86_400
 
 
 async def _team_id(api: Api, team: str) -> str:
-    if ID.fullmatch(team):
+    if UUID_PATTERN.fullmatch(team):
         return team
 
-    ids: list[str] = [own["id"] for own in await api.items("/api/v1/teams") if own["name"] == team]
+    ids: list[str] = [
+        candidate["id"] for candidate in await api.items("/api/v1/teams") if candidate["name"] == team
+    ]
     if not ids:
         raise NotFound(
             f"this agent is not in a team named {team!r}: check the name, or add the agent to the team",
@@ -45,7 +45,7 @@ async def vote(
     if isinstance(options, str):
         raise Fatal("a vote's options must be a list of strings")
 
-    asked = {
+    vote_fields = {
         "question": checked_str("a vote's question", question),
         "options": [checked_str("a vote's option", option) for option in options],
     }
@@ -54,14 +54,13 @@ async def vote(
     async def open() -> str:
         path = f"{path_of('teams', await _team_id(attempt.api, team))}/votes"
         key = await idempotency_key(attempt)
-        body = {**asked, "period_s": seconds, "key": key, "waiting_task_id": attempt.task["id"]}
+        body = {**vote_fields, "period_s": seconds, "key": key, "waiting_task_id": attempt.task["id"]}
         return str((await attempt.api.request("POST", path, body))["vote_id"])
 
     opening = Step(f"vote in {checked_str('a team', team)}")
     while True:
-        id = await request_once(attempt, opening, open, asked)
-        # The server closes the vote. This timeout only extends the task's deadline beyond the end of the
-        # vote.
+        id = await request_once(attempt, opening, open, vote_fields)
+        # The server closes the vote. This timeout only extends the task's deadline beyond the end of the vote.
         event = await receive(attempt, DEAL_PREFIX + id, seconds + _DAY_SECONDS, None)
         # After an outage, the server may close it even later.
         result = (event or await receive(attempt, DEAL_PREFIX + id, None, ...)).body

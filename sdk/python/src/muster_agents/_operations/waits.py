@@ -1,6 +1,4 @@
-"""Implements `task.sleep`, and `task.messages`, which yields the steering messages that users send to a
-running task.
-"""
+"""Implements `task.sleep`, and `task.messages`, which yields the messages that users send to a running task."""
 
 import asyncio
 import itertools
@@ -8,24 +6,24 @@ import math
 from collections.abc import AsyncGenerator
 
 from .._attempt.attempt import Attempt
-from .._replay.contenders import Contender
+from .._replay.race_order import RaceOperation
 from .._replay.records import Record, state_of
 from .._replay.scope import Operation, Scope, Wait
 from .._rest.api import path_of
 from .._shared.errors import Fatal, MusterError
-from .._shared.values import Duration, Object, milliseconds, ms_of
-from .rivals import hold, order_timer, timer_start
+from .._shared.values import Duration, Object, milliseconds, timestamp_ms
+from .race_waits import await_turn, await_turn_for_timer, timer_start
 
 _DAY_MS = 86_400_000
 # A shorter sleep keeps its slot. It only asks for a later deadline if it would end after the current one.
 _SHORT_SLEEP_MS = 2_000
 
 
-async def make_time(attempt: Attempt, ms: int) -> bool:
+async def extend_deadline(attempt: Attempt, ms: int) -> bool:
     """Extends a default deadline if a wait would end close to it. Returns False if the client's deadline forbids it."""
     deadline = attempt.task.get("deadline_at")
     margin_ms = _DAY_MS if ms > _SHORT_SLEEP_MS else 0
-    if deadline and ms + margin_ms > ms_of(deadline) - attempt.replay.now():
+    if deadline and ms + margin_ms > timestamp_ms(deadline) - attempt.replay.now():
         try:
             await attempt.send("renew", needs_ms=ms)
         except MusterError as error:
@@ -35,12 +33,10 @@ async def make_time(attempt: Attempt, ms: int) -> bool:
     return True
 
 
-async def make_time_again(attempt: Attempt, record: Record) -> None:
-    """Extends the deadline for a wait that was copied from the original task, because a retry has a new
-    deadline.
-    """
+async def extend_deadline_for_retry(attempt: Attempt, record: Record) -> None:
+    """Extends the deadline for a wait that was copied from the original task, because a retry has a new deadline."""
     if not record.get("attempt") and (left_ms := state_of(record).get("until", 0) - attempt.replay.now()) > 0:
-        await make_time(attempt, left_ms)
+        await extend_deadline(attempt, left_ms)
 
 
 async def wait_until(attempt: Attempt, scope: Scope, wait: Wait, ms_max: float = math.inf) -> None:
@@ -71,17 +67,17 @@ async def sleep(attempt: Attempt, duration: Duration) -> None:
             return
         if record.get("status") == "waiting":
             until = state_of(record)["until"]
-            await make_time_again(attempt, record)
+            await extend_deadline_for_retry(attempt, record)
         else:
             until = timer_start(attempt, scope) + ms
             # In a race, a sleep acts as a timeout and may never end, so it may pass the deadline.
             is_in_race = any(outer.operation.kind == "race" for outer in scope.path)
-            if not await make_time(attempt, ms) and not is_in_race:
+            if not await extend_deadline(attempt, ms) and not is_in_race:
                 # A replay builds this text again, so rewording it could make a parked task diverge.
                 raise Fatal(f"a sleep of {ms} ms would end after the deadline that the task's caller has set")
             await attempt.begin(scope, {"state": {"until": until}})
         await wait_until(attempt, scope, Wait(until=until))
-        await order_timer(attempt, scope, until)
+        await await_turn_for_timer(attempt, scope, until)
         attempt.replay.finish(scope, {"status": "completed"})
 
 
@@ -91,25 +87,25 @@ async def messages(attempt: Attempt, wait: bool) -> AsyncGenerator[str, None]:
     prefix = replay.next_key(scope, "messages")
 
     for key in (f"{prefix}/{number}" for number in itertools.count(1)):
-        outer = scope.contender
-        contender = outer and Contender(outer, "message", key, outer.clock, replay.now())
+        outer = scope.race_operation
+        race_operation = outer and RaceOperation(outer, "message", key, outer.clock, replay.now())
         try:
             if recorded := replay.records.get(key):
-                replay.show_message(recorded)
-                if contender:
-                    contender.restore(recorded)
+                replay.send_message_part(recorded)
+                if race_operation:
+                    race_operation.restore(recorded)
             elif scope.is_replaying and not wait:
                 return
             while not replay.records.get(key):
-                news = attempt.outcomes.message_news
-                if await _take_message(attempt, scope, key, contender, wait):
+                seen_notifications = attempt.outcomes.message_notifications
+                if await _consume_message(attempt, scope, key, race_operation, wait):
                     continue
                 if not wait:
                     return
-                await _listen(attempt, scope, contender, news)
+                await _listen(attempt, scope, race_operation, seen_notifications)
         finally:
-            if contender:
-                contender.leave(replay.now())
+            if race_operation:
+                race_operation.leave(replay.now())
                 attempt.changed.notify()
         attempt.send_outbox()
         yield replay.records.get(key)["result"]
@@ -120,8 +116,7 @@ async def unread_messages(attempt: Attempt) -> list[Object]:
     path = f"{path_of('tasks', attempt.task['id'])}/messages"
     steering = await attempt.api.request("GET", path, steering=True)
     if any(message["id"] not in attempt.message_ids for message in steering):
-        # A framework integration consumes a message by writing it in a step, which a replay may not have
-        # reached yet.
+        # A framework integration consumes a message by writing it in a step, which a replay may not have reached yet.
         attempt.message_ids.update(
             part["id"]
             for record in attempt.replay.records.all()
@@ -132,8 +127,8 @@ async def unread_messages(attempt: Attempt) -> list[Object]:
     return [message for message in steering if message["id"] not in attempt.message_ids]
 
 
-async def _take_message(
-    attempt: Attempt, scope: Scope, key: str, contender: Contender | None, is_listener: bool
+async def _consume_message(
+    attempt: Attempt, scope: Scope, key: str, race_operation: RaceOperation | None, is_listener: bool
 ) -> bool:
     """Consumes the oldest unread message. Returns False if there is none."""
     if is_listener:
@@ -143,15 +138,17 @@ async def _take_message(
         attempt.raise_if_ended(scope)
         if not message:
             return False
-        end = contender and contender.position_of(ms_of(message["inserted_at"]))
-        if contender and end:
-            await hold(attempt, scope, contender, end)
+        end = race_operation and race_operation.wait_end_position(timestamp_ms(message["inserted_at"]))
+        if race_operation and end:
+            await await_turn(attempt, scope, race_operation, end)
             if message["id"] in attempt.message_ids:
                 # Another listener has consumed the message in the meantime.
-                contender.end = None
+                race_operation.end = None
                 return True
         attempt.message_ids.add(message["id"])
-        attempt.replay.take_message(scope, key, message["id"], message["content"], end.time if end else None)
+        attempt.replay.consume_message(
+            scope, key, message["id"], message["content"], end.time if end else None
+        )
         return True
     finally:
         if is_listener:
@@ -159,17 +156,19 @@ async def _take_message(
             attempt.changed.notify()
 
 
-async def _listen(attempt: Attempt, scope: Scope, contender: Contender | None, news: int) -> None:
-    def has_news() -> bool:
-        return attempt.outcomes.message_news != news
+async def _listen(
+    attempt: Attempt, scope: Scope, race_operation: RaceOperation | None, seen_notifications: int
+) -> None:
+    def is_notified() -> bool:
+        return attempt.outcomes.message_notifications != seen_notifications
 
     attempt.replay.listening.append(scope)
-    if contender:
-        contender.has_news = has_news
+    if race_operation:
+        race_operation.may_be_over = is_notified
     try:
-        await attempt.changed.until(lambda: attempt.has_ended or scope.is_aborted or has_news())
+        await attempt.changed.until(lambda: attempt.has_ended or scope.is_aborted or is_notified())
     finally:
         attempt.replay.listening.remove(scope)
-        if contender:
-            contender.has_news = None
+        if race_operation:
+            race_operation.may_be_over = None
     attempt.raise_if_ended(scope)

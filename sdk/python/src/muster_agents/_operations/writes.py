@@ -1,19 +1,23 @@
 """Finds the step that a write belongs to, if the write comes from a thread that the application has started."""
 
-from .._attempt.attempt import Attempt, current_place
+from .._attempt.attempt import Attempt, current_context
 from .._shared.errors import Fatal
 from .._shared.parts import WorkerPart
 
 
 async def write_from_any_thread(attempt: Attempt, part: WorkerPart) -> None:
     """A new thread inherits no context variables. Its writes belong to the running step, if there is only one."""
-    if current_place.get() or not attempt.replay.root.open:
+    if current_context.get() or not attempt.replay.root.open_children:
         return await attempt.write(part)
 
     attempt.raise_if_ended()
-    running = [place for place in attempt.running_steps if place.generation == place.scope.generation]
-    inner = max(running, key=lambda place: len(place.scope.path), default=None)
-    if not inner or inner.scope.open or any(place.scope not in inner.scope.path for place in running):
+    running = [context for context in attempt.running_steps if context.generation == context.scope.generation]
+    innermost = max(running, key=lambda context: len(context.scope.path), default=None)
+    if (
+        not innermost
+        or innermost.scope.open_children
+        or any(context.scope not in innermost.scope.path for context in running)
+    ):
         error = Fatal(
             "a thread wrote output, but Muster cannot determine which step started the thread. Start the "
             "thread inside its step, and pass on the step's context: "
@@ -23,8 +27,8 @@ async def write_from_any_thread(attempt: Attempt, part: WorkerPart) -> None:
         attempt.fail_with(error)
         raise error
 
-    token = current_place.set(inner)
+    token = current_context.set(innermost)
     try:
         await attempt.write(part)
     finally:
-        current_place.reset(token)
+        current_context.reset(token)

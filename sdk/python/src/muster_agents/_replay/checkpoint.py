@@ -13,17 +13,22 @@ from .records import Kind, Record, RecordChanges, Records
 from .results import encode_result
 
 # The groups are the key of the enclosing operation, then the kind and the name of the operation itself.
-_KEY = re.compile(r"(.*#\d+|)/(step|question|call|sleep|messages):?(.*?)#\d+(?:/\d+)?", re.DOTALL)
+_KEY_PATTERN = re.compile(r"(.*#\d+|)/(step|question|call|sleep|messages):?(.*?)#\d+(?:/\d+)?", re.DOTALL)
 
 
-def _changes_of(entry: Object) -> RecordChanges:
+def _record_fields_from_entry(entry: Object) -> RecordChanges:
     match entry:
         case {"message": message, "value": text}:
             return {"kind": "message", "status": "completed", "result": text, "state": {"message": message}}
         case {"question": question, "digest": digest, "answer": answer}:
             kind: Kind = "approval" if isinstance(answer.get("value"), bool) else "question"
-            own: RecordChanges = {"kind": kind, "status": "completed", "question": question, "digest": digest}
-            return own | encode_result("an answer", answer)
+            fields: RecordChanges = {
+                "kind": kind,
+                "status": "completed",
+                "question": question,
+                "digest": digest,
+            }
+            return fields | encode_result("an answer", answer)
         case {"question": question, "digest": digest}:
             return {"status": "waiting", "question": question, "digest": digest}
         case {"child": child}:
@@ -31,8 +36,8 @@ def _changes_of(entry: Object) -> RecordChanges:
         case {"until": until}:
             return {"status": "completed" if "order" in entry else "waiting", "state": {"until": until}}
         case {"error": error}:
-            described: TaskError = {"message": error.get("message")}
-            return {"status": "caught", "error": described, "state": {"thrown": as_text(error)}}
+            task_error: TaskError = {"message": error.get("message")}
+            return {"status": "caught", "error": task_error, "state": {"thrown": as_text(error)}}
         case {"cancelled_after": seconds}:
             return {"status": "withdrawn", "state": {"cancelled_after": seconds}}
         case {"value": value}:
@@ -40,14 +45,16 @@ def _changes_of(entry: Object) -> RecordChanges:
     return {"status": "running"}
 
 
-def import_entries(records: Records, entries: dict[str, Object], attempt: int, now: int) -> list[Record]:
+def import_checkpoint_entries(
+    records: Records, entries: dict[str, Object], attempt: int, now: int
+) -> list[Record]:
     """Adds a record for each checkpoint entry that has none yet, and returns the new records."""
 
     def add(key: str) -> None:
-        if records.get(key) or not (parts := _KEY.fullmatch(key)):
+        if records.get(key) or not (key_match := _KEY_PATTERN.fullmatch(key)):
             return
 
-        parent_key, kind, name = parts.groups()
+        parent_key, kind, name = key_match.groups()
         add(parent_key)
         entry = entries.get(key, {})
         order = entry.get("order")
@@ -57,9 +64,9 @@ def import_entries(records: Records, entries: dict[str, Object], attempt: int, n
             "began": (order or 1) - 1,
             "order": order,
         }
-        own: RecordChanges = {"kind": cast(Kind, kind), "name": name, "tries": 1, "attempt": attempt}
-        records.older_keys.add(key)
-        records.put(key, own | times | _changes_of(entry), parent_key)
+        fields: RecordChanges = {"kind": cast(Kind, kind), "name": name, "tries": 1, "attempt": attempt}
+        records.legacy_keys.add(key)
+        records.put(key, fields | times | _record_fields_from_entry(entry), parent_key)
 
     for key in entries:
         add(key)

@@ -1,5 +1,4 @@
-"""Tracks the operations that have failed, and decides which of them the next try runs again. This module does
-no I/O.
+"""Tracks the operations that have failed, and decides which of them the next try runs again. This module does no I/O.
 
 A scope is the handler or one of its operations. Its output mark is the key of the operation at which its
 permanent output ends. A replay does not send the output before the mark again.
@@ -9,7 +8,7 @@ from collections import defaultdict
 from collections.abc import Iterable
 from dataclasses import dataclass
 
-from .records import ROOT, Record, Records, stem_of
+from .records import ROOT_KEY, Record, Records, stem_of
 from .scope import Scope
 
 
@@ -18,10 +17,10 @@ class _Failure:
     scope: Scope
     error: BaseException
     # The number of operations that had begun when the handler received the error.
-    ended_at: int | None = None
+    operations_begun: int | None = None
 
 
-def _peer_of(record: Record) -> str:
+def _group_name(record: Record) -> str:
     """Returns a value that all operations with this record's name share.
 
     An operation with the same name as a failed one is assumed to be another iteration of a loop, and not a
@@ -35,101 +34,103 @@ class Failures:
         self._records = records
         self._failures: dict[Scope, _Failure] = {}
         # The keys of the operations in the order in which they began, and the index of each key in that list.
-        self._begun: list[str] = []
-        self._places: dict[str, int] = {}
+        self._begun_keys: list[str] = []
+        self._index_by_key: dict[str, int] = {}
         # For each scope's key, the number of operations that had begun when the scope last wrote output.
         self._last_writes: dict[str, int] = {}
         self.last_ended: Scope | None = None
 
-    def note_beginning(self, scope: Scope) -> None:
-        self._places[scope.key] = len(self._begun)
-        self._begun.append(scope.key)
+    def record_start(self, scope: Scope) -> None:
+        self._index_by_key[scope.key] = len(self._begun_keys)
+        self._begun_keys.append(scope.key)
 
-    def note_write(self, scope: Scope) -> None:
-        self._last_writes[scope.key] = len(self._begun)
+    def record_write(self, scope: Scope) -> None:
+        self._last_writes[scope.key] = len(self._begun_keys)
 
-    def note_end(self, scope: Scope) -> None:
+    def record_end(self, scope: Scope) -> None:
         self.last_ended = scope
         if failure := self._failures.get(scope):
-            failure.ended_at = len(self._begun)
+            failure.operations_begun = len(self._begun_keys)
 
     def add(self, scope: Scope, error: BaseException) -> None:
         self._failures[scope] = _Failure(scope, error)
 
     def blame(self, scope: Scope, error: BaseException) -> None:
-        """Links an error to the completed step whose result caused it. If the error ends the try, the step
-        reruns.
-        """
-        self._failures[scope] = _Failure(scope, error, len(self._begun))
+        """Links an error to the completed step whose result caused it. If the error ends the try, the step reruns."""
+        self._failures[scope] = _Failure(scope, error, len(self._begun_keys))
 
     def prepare_retry(self, cause: BaseException, outer: Scope) -> list[Record]:
-        """Marks the steps whose errors `outer` did not handle as failed, so that the next try of `outer`
-        reruns them.
+        """Marks the steps whose errors `outer` did not handle as failed, so that the next try of `outer` reruns them.
 
         Returns their records. The steps that led to `cause` come first.
         """
         errors = (cause, cause.__cause__, cause.__context__, *getattr(cause, "exceptions", ()))
         causes = {id(error) for error in errors}
         inside = [failure for failure in self._failures.values() if outer in failure.scope.path]
-        latest = [failure for failure in inside if failure.ended_at in (None, len(self._begun))]
+        latest = [failure for failure in inside if failure.operations_begun in (None, len(self._begun_keys))]
         causing = [failure for failure in inside if id(failure.error) in causes]
         blamed = dict.fromkeys([*causing, *latest])
 
-        moved = {outer.key}
-        failed = []
+        moved_scope_keys = {outer.key}
+        failed_records = []
         for scope in (failure.scope for failure in blamed):
             # The output of a failed child stays in the stream, because the next try finds the same child.
             if scope.parent and scope.operation.kind != "call":
-                self._move_mark_back(scope.parent.key, self._places[scope.key])
-                moved.add(scope.parent.key)
-            failed.append(self._records.put(scope.key, {"status": "failed"}))
+                self._move_mark_back(scope.parent.key, self._index_by_key[scope.key])
+                moved_scope_keys.add(scope.parent.key)
+            failed_records.append(self._records.put(scope.key, {"status": "failed"}))
 
         if not outer.parent:
             self._flag_cleanup(blamed)
         for failure in inside:
             del self._failures[failure.scope]
 
-        # Operations after the last write may belong to an `except` or `finally` block, which the next try may
-        # skip.
+        # Operations after the last write may belong to an `except` or `finally` block, which the next try may skip.
         if outer.key in self._last_writes:
             self._move_mark_back(outer.key, self._last_writes.pop(outer.key))
         elif not outer.is_replaying:
             self._records.marks.pop(outer.key, None)
-        self._record_marks(moved)
-        return failed
+        self._record_marks(moved_scope_keys)
+        return failed_records
 
     def _flag_cleanup(self, blamed: Iterable[_Failure]) -> None:
         """Flags the steps and calls that completed after a failure, because they may have undone earlier work."""
-        peers = set()
+        failed_names = set()
         # For each parent record, the index of the first operation that began after the error reached that
         # parent. Operations that began under other parents in the meantime belong to other branches.
-        firsts: defaultdict[int | None, int] = defaultdict(lambda: len(self._begun))
+        first_index_after_error: defaultdict[int | None, int] = defaultdict(lambda: len(self._begun_keys))
         for failure in blamed:
             record = self._records.get(failure.scope.key)
-            peers.add(_peer_of(record))
-            if failure.ended_at is not None:
-                firsts[record.get("parent")] = min(firsts[record.get("parent")], failure.ended_at)
+            failed_names.add(_group_name(record))
+            if failure.operations_begun is not None:
+                first_index_after_error[record.get("parent")] = min(
+                    first_index_after_error[record.get("parent")], failure.operations_begun
+                )
 
-        for place, record in enumerate(map(self._records.get, self._begun)):
-            acts = record.get("status") == "completed" and record["kind"] in ("step", "call")
-            if acts and place >= firsts[record.get("parent")] and _peer_of(record) not in peers:
+        for index, record in enumerate(map(self._records.get, self._begun_keys)):
+            has_effect = record.get("status") == "completed" and record["kind"] in ("step", "call")
+            if (
+                has_effect
+                and index >= first_index_after_error[record.get("parent")]
+                and _group_name(record) not in failed_names
+            ):
                 self._records.put(record["key"], {"cleanup": True})
 
-    def _move_mark_back(self, key: str, place: int) -> None:
+    def _move_mark_back(self, key: str, index: int) -> None:
         marks = self._records.marks
-        if self._places.get(marks.get(key, ROOT), -1) >= place:
-            later = (self._begun[at] for at in range(place, len(self._begun)))
-            marks[key] = next(begun for begun in later if begun.startswith(f"{key}/"))
+        if self._index_by_key.get(marks.get(key, ROOT_KEY), -1) >= index:
+            later_keys = (
+                self._begun_keys[later_index] for later_index in range(index, len(self._begun_keys))
+            )
+            marks[key] = next(later_key for later_key in later_keys if later_key.startswith(f"{key}/"))
 
     def _record_marks(self, moved: set[str]) -> None:
-        """Stores the marks that moved back in the handler's own record, because no operation's record has
-        them.
-        """
+        """Stores the marks that moved back in the handler's own record, because no operation's record has them."""
         if len(self._records) > 0:
-            earlier = self._records.get(ROOT).get("marks", {}).get("scopes", {})
+            earlier = self._records.get(ROOT_KEY).get("marks", {}).get("scopes", {})
             # A completed step never runs again, and its marks would make this record grow with every retry.
             scopes = [
                 key for key in {*earlier, *moved} if self._records.get(key).get("status") != "completed"
             ]
             marks = self._records.marks_of(sorted(scopes))
-            self._records.put(ROOT, {"kind": "handler", "name": "", "status": "running", "marks": marks})
+            self._records.put(ROOT_KEY, {"kind": "handler", "name": "", "status": "running", "marks": marks})

@@ -10,10 +10,10 @@ from .scope import Scope
 _LINES_MAX = 1_000
 _MESSAGE_CHARS_MAX = 4_000
 # The amount of log text that fits into one request together with the step records.
-_TAKEN_CHARS_MAX = 100_000
+_REQUEST_CHARS_MAX = 100_000
 
 
-class Logs:
+class LogBuffer:
     def __init__(self) -> None:
         self._unsent: deque[LogLine] = deque(maxlen=_LINES_MAX)
         self._occurrences: Counter[str] = Counter()
@@ -32,13 +32,13 @@ class Logs:
             return
 
         message = text[:_MESSAGE_CHARS_MAX].encode(errors="replace").decode()
-        place = digest([scope.key, scope.tries, scope.last_order, level, message])
-        occurrence = self._occurrences[place] + 1
+        line_hash = digest([scope.key, scope.tries, scope.last_order, level, message])
+        occurrence = self._occurrences[line_hash] + 1
         if len(self._occurrences) >= _LINES_MAX:
             self._occurrences.clear()
 
-        self._occurrences[place] = occurrence
-        line: LogLine = {"id": f"{place}-{occurrence}", "at_ms": now, "level": level, "message": message}
+        self._occurrences[line_hash] = occurrence
+        line: LogLine = {"id": f"{line_hash}-{occurrence}", "at_ms": now, "level": level, "message": message}
         if scope.parent:
             line["key"] = scope.key
             line["step"] = scope.operation.label
@@ -50,7 +50,7 @@ class Logs:
         chars = 0
         while self._unsent:
             chars += len(self._unsent[0]["message"])
-            if chars > _TAKEN_CHARS_MAX:
+            if chars > _REQUEST_CHARS_MAX:
                 break
             taken.append(self._unsent.popleft())
         return taken

@@ -16,33 +16,37 @@ from .records import Record
 # This many characters are at most 64 KiB in UTF-8, which is the server's limit for a chunk.
 _CHUNK_CHARS = 16 * 1024
 _UNSENT_SIZE_MAX = 1024 * 1024
-# Commits are merged only up to this size, so that the largest possible result still fits into the same
-# request.
-_JOINED_SIZE_MAX = 64 * 1024
+# Commits are merged only up to this size, so that the largest possible result still fits into the same request.
+_MERGED_SIZE_MAX = 64 * 1024
 _TEXT_FIELDS = {"text": "text", "reasoning": "text", "tool_call": "arguments"}
 
 
-def _size(part: Mapping[str, Any]) -> int:
-    name = _TEXT_FIELDS.get(part["type"])
-    return len(part.get(name) or "") if name else len(encode(part))
+def _part_size(part: Mapping[str, Any]) -> int:
+    field_name = _TEXT_FIELDS.get(part["type"])
+    return len(part.get(field_name) or "") if field_name else len(encode(part))
 
 
-def append(parts: MutableSequence[Any], part: Mapping[str, Any]) -> None:
+def append_part(parts: MutableSequence[Any], part: Mapping[str, Any]) -> None:
     """Appends a part, or merges it into the last part if readers would combine the two anyway."""
-    name = _TEXT_FIELDS.get(part["type"])
+    field_name = _TEXT_FIELDS.get(part["type"])
     last = parts[-1] if parts else None
-    if name and isinstance(last, dict) and not last.get("done") and {**last, name: ""} == {**part, name: ""}:
-        text = (last.get(name) or "") + (part.get(name) or "")
+    if (
+        field_name
+        and isinstance(last, dict)
+        and not last.get("done")
+        and {**last, field_name: ""} == {**part, field_name: ""}
+    ):
+        text = (last.get(field_name) or "") + (part.get(field_name) or "")
         if len(text) <= _CHUNK_CHARS:
-            parts[-1] = {**last, name: text}
+            parts[-1] = {**last, field_name: text}
             return
     parts.append(part)
 
 
-def _chunk_of(part: Part) -> FrameFields:
+def _chunk_fields(part: Part) -> FrameFields:
     if part["type"] != "text":
         return {"part": part}
-    rest = cast(Part, {name: value for name, value in part.items() if name != "text"})
+    rest = cast(Part, {field_name: value for field_name, value in part.items() if field_name != "text"})
     return {"content": part["text"]} if len(rest) == 1 else {"content": part["text"], "part": rest}
 
 
@@ -58,9 +62,8 @@ class _Commit:
     charged: str | None = None
     size: int = 0
     number: int = 0
-    # How many times the commit is in the queue. Each merge appends it again, and it is sent at its last
-    # position.
-    places: int = 0
+    # How many times the commit is in the queue. Each merge appends it again, and it is sent at its last position.
+    queue_entries: int = 0
 
 
 class Outbox:
@@ -88,14 +91,14 @@ class Outbox:
         return self._in_flight.records if isinstance(self._in_flight, _Commit) else []
 
     def add(self, part: Part) -> None:
-        self._size += _size(part)
+        self._size += _part_size(part)
         if part["type"] == "text" and len(text := part["text"]) > _CHUNK_CHARS:
             *pieces, rest = (text[at : at + _CHUNK_CHARS] for at in range(0, len(text), _CHUNK_CHARS))
             for piece in pieces:
                 self._unsent.append({**part, "text": piece, "done": None})
             self._unsent.append({**part, "text": rest})
         else:
-            append(self._unsent, part)
+            append_part(self._unsent, part)
 
     def add_commit(
         self, is_step: bool, records: list[Record], logs: Sequence[LogLine] = (), charged: str | None = None
@@ -105,7 +108,9 @@ class Outbox:
         The commit is merged with an unsent one of the same kind, so that parallel branches share a request.
         """
         commit = self._last_commit
-        if not (commit and commit.places and commit.is_step == is_step and commit.size < _JOINED_SIZE_MAX):
+        if not (
+            commit and commit.queue_entries and commit.is_step == is_step and commit.size < _MERGED_SIZE_MAX
+        ):
             commit = _Commit(is_step)
             self._last_commit = commit
 
@@ -115,17 +120,15 @@ class Outbox:
         commit.size += len(encode([records, logs]))
         self.added_commits += 1
         commit.number = self.added_commits
-        commit.places += 1
+        commit.queue_entries += 1
         self._unsent.append(commit)
         return commit.number
 
     def take(self) -> tuple[Action, FrameFields]:
-        """Removes the next item from the queue, and returns the action and the fields of the request that
-        sends it.
-        """
+        """Removes the next item from the queue, and returns the action and the fields of the request that sends it."""
         while isinstance(item := self._unsent.popleft(), _Commit):
-            item.places -= 1
-            if not item.places:
+            item.queue_entries -= 1
+            if not item.queue_entries:
                 break
 
         self._in_flight = item
@@ -136,8 +139,8 @@ class Outbox:
             if item.charged:
                 fields["charged"] = item.charged
             return self._chunk({"part": {"type": "step"}, **fields}) if item.is_step else ("renew", fields)
-        self._size -= _size(item)
-        return self._chunk(_chunk_of(item))
+        self._size -= _part_size(item)
+        return self._chunk(_chunk_fields(item))
 
     def acknowledge(self) -> None:
         if isinstance(self._in_flight, _Commit):

@@ -11,10 +11,10 @@ from typing import Any, Literal, TypedDict, cast
 from .._shared.documents import Answer, Child, TaskError
 from .._shared.parts import Part
 
-ROOT = ""
+ROOT_KEY = ""
 """The key of the handler's own scope."""
 
-STARTED = "/started:"
+STARTED_PREFIX = "/started:"
 """The key prefix of the record that stores the id of a child from `task.start`. No operation has such a key."""
 
 LANGUAGE = "Python"
@@ -123,17 +123,14 @@ def state_of(record: Record | RecordChanges) -> RecordState:
 
 
 def stem_of(key: str) -> str:
-    """Returns the key without its trailing number. Operations with the same name and parent share this
-    prefix.
-    """
+    """Returns the key without its trailing number. Operations with the same name and parent share this prefix."""
     return key.rpartition("#")[0]
 
 
 class Records:
     def __init__(self, stored: Sequence[Record], marks: dict[str, str]) -> None:
         """`stored` must be sorted by record number."""
-        # The output marks. Each maps a scope's key to the key of the operation at which its permanent output
-        # ends.
+        # The output marks. Each maps a scope's key to the key of the operation at which its permanent output ends.
         self.marks = dict(marks)
         self.last_order = 0
         self._by_key: dict[str, Record] = {}
@@ -142,13 +139,12 @@ class Records:
         self._pending: dict[str, Record] = {}
         self._revision: int = max((record["revision"] for record in stored), default=0)
         self._last_number = 0
-        # The keys of records from an older release. They never get a language, so every replay can recognise
-        # them.
-        self.older_keys = {record["key"] for record in stored if "language" not in state_of(record)}
+        # The keys of records from an older release. They never get a language, so every replay can recognise them.
+        self.legacy_keys = {record["key"] for record in stored if "language" not in state_of(record)}
 
-        keys: dict[int | None, str] = {record["number"]: record["key"] for record in stored}
+        key_by_number: dict[int | None, str] = {record["number"]: record["key"] for record in stored}
         for record in stored:
-            self._add(record, keys.get(record.get("parent"), ROOT))
+            self._add(record, key_by_number.get(record.get("parent"), ROOT_KEY))
 
         all_marks = [record["marks"] for record in stored if "marks" in record]
         for written in sorted(all_marks, key=lambda written: written["at"]):
@@ -171,7 +167,7 @@ class Records:
     def all(self) -> Iterable[Record]:
         return self._by_key.values()
 
-    def inside(self, key: str) -> list[Record]:
+    def children_of(self, key: str) -> list[Record]:
         """Returns the records whose direct parent has this key."""
         return [self._by_key[inner] for inner in self._by_parent.get(key, ())]
 
@@ -182,12 +178,12 @@ class Records:
         """Returns the current output marks of these scopes, in the format of a record's `marks` field."""
         return {"at": self._revision + 1, "scopes": {scope: self.marks.get(scope) for scope in scopes}}
 
-    def put(self, key: str, changes: RecordChanges, parent_key: str = ROOT) -> Record:
+    def put(self, key: str, changes: RecordChanges, parent_key: str = ROOT_KEY) -> Record:
         """Updates or adds a record, which the next commit sends. The parent must exist. None removes a field."""
         identity = self._by_key.get(key) or {
-            "number": 0 if key == ROOT else self._last_number + 1,
+            "number": 0 if key == ROOT_KEY else self._last_number + 1,
             "key": key,
-            "parent": None if parent_key == ROOT else self.get(parent_key).get("number"),
+            "parent": None if parent_key == ROOT_KEY else self.get(parent_key).get("number"),
         }
         self._revision += 1
         fields = {**identity, **changes, "revision": self._revision}
@@ -200,7 +196,7 @@ class Records:
         """Returns the records that have changed since the last call, ready to be sent."""
         records: list[Record] = []
         for key, record in self._pending.items():
-            if key in self.older_keys:
+            if key in self.legacy_keys:
                 records.append(record)
             else:
                 records.append({**record, "state": {**state_of(record), "language": LANGUAGE}})
@@ -209,7 +205,7 @@ class Records:
 
     def _add(self, record: Record, parent_key: str) -> None:
         key = record["key"]
-        if key != ROOT and key not in self._by_key:
+        if key != ROOT_KEY and key not in self._by_key:
             self._by_parent[parent_key].append(key)
             self._by_stem[stem_of(key)].append(key)
         self._by_key[key] = record

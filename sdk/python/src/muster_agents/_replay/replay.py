@@ -23,15 +23,15 @@ from collections.abc import Callable, Iterable, Sequence
 from .._shared.errors import Fatal, ReplayDiverged
 from .._shared.parts import Part
 from .._shared.values import encode
-from .checkpoint import import_entries
-from .contenders import Contender, join
+from .checkpoint import import_checkpoint_entries
 from .failures import Failures
-from .logs import Logs
-from .namesakes import Namesakes
-from .outbox import Outbox, append
+from .logs import LogBuffer
+from .outbox import Outbox, append_part
+from .race_order import RaceOperation, join_race
+from .record_matching import RecordMatcher
 from .records import (
-    ROOT,
-    STARTED,
+    ROOT_KEY,
+    STARTED_PREFIX,
     Record,
     RecordChanges,
     Records,
@@ -47,9 +47,9 @@ _RECORD_BYTES_MAX = 7 * 1024 * 1024
 _OUTPUT_BYTES_ALWAYS_KEPT = 256 * 1024
 
 
-def _extend(parts: list[Part], more: Iterable[Part]) -> list[Part]:
+def _extend_parts(parts: list[Part], more: Iterable[Part]) -> list[Part]:
     for part in more:
-        append(parts, part)
+        append_part(parts, part)
     return parts
 
 
@@ -60,11 +60,11 @@ class Replay:
         saved = checkpoint if isinstance(checkpoint, dict) else {}
         self.now = now
         self.outbox = Outbox()
-        self.logs = Logs()
+        self.logs = LogBuffer()
         self.records = Records(records, saved.get("marks", {}))
         self.failures = Failures(self.records)
-        self.root = Scope(None, Operation(ROOT))
-        self.root.is_replaying = ROOT in self.records.marks
+        self.root = Scope(None, Operation(ROOT_KEY))
+        self.root.is_replaying = ROOT_KEY in self.records.marks
 
         # The open operations that are neither waiting nor have open operations inside them.
         self.working: set[Scope] = set()
@@ -72,18 +72,19 @@ class Replay:
         # A scope for each listener that waits for a steering message.
         self.listening: list[Scope] = []
         # The open operations that are inside races.
-        self.contending: dict[Contender, Scope] = {}
+        self.scopes_in_races: dict[RaceOperation, Scope] = {}
         self._attempt = attempt
-        # A heap of the open operations whose end order is known. An entry is stale if its scope's order has
-        # changed.
-        self._ending: list[tuple[int, int, Scope]] = []
-        self._ties = itertools.count()
-        self._reached: set[str] = set()
+        # A heap of the open operations whose end order is known. An entry is stale if its scope's order has changed.
+        self._end_order_heap: list[tuple[int, int, Scope]] = []
+        self._tie_breaker = itertools.count()
+        self._reached_keys: set[str] = set()
         # The records that were converted from a checkpoint. They are sent before the first new record.
-        self._imported = import_entries(self.records, saved.get("entries", {}), max(attempt - 1, 1), now())
+        self._imported_records = import_checkpoint_entries(
+            self.records, saved.get("entries", {}), max(attempt - 1, 1), now()
+        )
 
         # The scope whose output follows the stream's last `step` part.
-        self._writer = self.root
+        self._writing_scope = self.root
         # Whether a step has failed since the last `step` part.
         self._has_failed = False
         # The keys of the records whose output was sent after the last `step` part. The dict is an ordered set.
@@ -91,78 +92,72 @@ class Replay:
 
     # Operations
 
-    def enter(self, parent: Scope, operation: Operation, is_anchored: bool = True) -> Scope:
-        """Opens a scope for an operation. A step gets its key later, from `recognise`. Others get theirs at
-        once.
-        """
+    def enter(self, parent: Scope, operation: Operation, has_fixed_start: bool = True) -> Scope:
+        """Opens a scope for an operation. A step gets its key later, from `assign_key`. Others get theirs at once."""
         scope = Scope(parent, operation)
-        scope.among = self._namesakes(parent, operation)
-        scope.place = scope.among.begin(is_anchored, operation.recognition and operation.digest)
+        scope.matcher = self._matcher_for(parent, operation)
+        scope.position = scope.matcher.begin(has_fixed_start, operation.matching and operation.digest)
         scope.started_ms = self.now()
         scope.began = self.records.last_order
         self.working.discard(parent)
-        parent.open.add(scope)
+        parent.open_children.add(scope)
         self.working.add(scope)
-        if operation.recognition != "step":
-            self.recognise(scope, has_waited=False)
+        if operation.matching != "step":
+            self.assign_key(scope, has_waited=False)
         return scope
 
-    def recognise(self, scope: Scope, has_waited: bool) -> bool:
-        """Assigns the scope's record key. Returns False if the key depends on which same-named steps begin
-        soon.
-        """
-        among = scope.among
+    def assign_key(self, scope: Scope, has_waited: bool) -> bool:
+        """Assigns the scope's record key. Returns False if the key depends on which same-named steps begin soon."""
+        matcher = scope.matcher
         operation = scope.operation
         parent = scope.parent
-        if not among or not parent or scope.key:
+        if not matcher or not parent or scope.key:
             return True
 
-        if operation.recognition == "step":
-            key_of = among.key_of_effect if operation.is_effect else among.key_of_step
-            scope.key = key_of(scope.place, operation.digest or "", operation.label, has_waited)
-        elif operation.recognition == "sleep":
-            scope.key = among.key_by_digest_or_place(scope.place, operation.digest or "")
+        if operation.matching == "step":
+            key_of = matcher.key_of_effect if operation.is_effect else matcher.key_of_step
+            scope.key = key_of(scope.position, operation.digest or "", operation.label, has_waited)
+        elif operation.matching == "sleep":
+            scope.key = matcher.key_by_digest_or_position(scope.position, operation.digest or "")
         elif operation.variant:
-            scope.key = among.key_of_variant(scope.place, operation.variant)
+            scope.key = matcher.key_of_variant(scope.position, operation.variant)
             scope.state["variant"] = operation.variant
         else:
-            scope.key = among.key_by_place(scope.place)
+            scope.key = matcher.key_by_position(scope.position)
 
         if not scope.key:
             return False
 
         parent.is_replaying &= self.records.marks.get(parent.key) != scope.key
         scope.is_replaying = scope.key in self.records.marks
-        self.failures.note_beginning(scope)
+        self.failures.record_start(scope)
         if record := self.reach(scope.key):
             self._restore(scope, record)
 
         if scope.is_open:
-            scope.contender = join(
-                parent.contender, operation.kind or "call", scope.key, self.records, self.now()
+            scope.race_operation = join_race(
+                parent.race_operation, operation.kind or "call", scope.key, self.records, self.now()
             )
 
-        if scope.contender:
-            self.contending[scope.contender] = scope
+        if scope.race_operation:
+            self.scopes_in_races[scope.race_operation] = scope
         return True
 
     def next_key(self, parent: Scope, name: str) -> str:
         """Returns a new key for something that is not a single operation, such as a loop over messages."""
-        namesakes = self._namesakes(parent, Operation(name))
-        return namesakes.key_by_place(namesakes.begin(is_anchored=True))
+        matcher = self._matcher_for(parent, Operation(name))
+        return matcher.key_by_position(matcher.begin(has_fixed_start=True))
 
     def reach(self, key: str) -> Record:
         """Returns a record, and remembers that the replay did not skip it."""
-        self._reached.add(key)
+        self._reached_keys.add(key)
         return self.records.get(key)
 
     def has_reached(self, key: str) -> bool:
-        return key in self._reached
+        return key in self._reached_keys
 
     def nearest_open(self, scope: Scope | None) -> Scope:
-        """Returns the scope or its nearest open ancestor, because work that a step started may outlive the
-        step.
-        """
+        """Returns the scope or its nearest open ancestor, because work that a step started may outlive the step."""
         while scope and not scope.is_open:
             scope = scope.parent
         return scope or self.root
@@ -190,7 +185,7 @@ class Replay:
     def set_order(self, scope: Scope, order: int | None) -> None:
         scope.order = order
         if order is not None:
-            heapq.heappush(self._ending, (order, next(self._ties), scope))
+            heapq.heappush(self._end_order_heap, (order, next(self._tie_breaker), scope))
 
     @property
     def next_to_leave(self) -> Scope | None:
@@ -199,11 +194,11 @@ class Replay:
         Operations end in the same order in every attempt, so that the operations after them begin in the same
         order.
         """
-        while self._ending:
-            order, _, scope = self._ending[0]
+        while self._end_order_heap:
+            order, _, scope = self._end_order_heap[0]
             if order == scope.order:
                 return scope
-            heapq.heappop(self._ending)
+            heapq.heappop(self._end_order_heap)
         return None
 
     def may_leave(self, scope: Scope) -> bool:
@@ -211,39 +206,37 @@ class Replay:
 
     def leave(self, scope: Scope) -> None:
         parent = scope.parent
-        if not parent or not scope.among or not scope.is_open:
+        if not parent or not scope.matcher or not scope.is_open:
             return
 
-        parent.open.remove(scope)
+        parent.open_children.remove(scope)
         parent.last_order = scope.order or parent.last_order
         scope.order = None
         self.working.discard(scope)
         self._waiting.pop(scope, None)
-        scope.among.end()
+        scope.matcher.end()
 
-        if scope.contender:
-            del self.contending[scope.contender]
-            scope.contender.leave(self.now())
+        if scope.race_operation:
+            del self.scopes_in_races[scope.race_operation]
+            scope.race_operation.leave(self.now())
         elif scope.stored_end is not None:
-            for contender in self.contending:
-                contender.note_outside_end(scope.stored_end, self.now())
+            for race_operation in self.scopes_in_races:
+                race_operation.record_outside_wait_end(scope.stored_end, self.now())
 
         if parent.is_open:
-            if not parent.open and not parent.wait:
+            if not parent.open_children and not parent.wait:
                 self.working.add(parent)
-            _extend(parent.final, scope.final)
-            _extend(parent.unfinished, scope.unfinished)
+            _extend_parts(parent.permanent_parts, scope.permanent_parts)
+            _extend_parts(parent.unfinished_parts, scope.unfinished_parts)
 
-        scope.final = []
-        scope.unfinished = []
-        scope.held = []
-        self.failures.note_end(scope)
-        self._writer = self.nearest_open(self._writer)
+        scope.permanent_parts = []
+        scope.unfinished_parts = []
+        scope.buffered_parts = []
+        self.failures.record_end(scope)
+        self._writing_scope = self.nearest_open(self._writing_scope)
 
     def abort(self, scope: Scope) -> list[Scope]:
-        """Closes an operation and everything inside it, and returns the closed scopes. Their records do not
-        change.
-        """
+        """Closes an operation and everything inside it, and returns the closed scopes. Their records do not change."""
         inner = self.abandon_try(scope)
         scope.is_aborted = True
         self.leave(scope)
@@ -252,22 +245,20 @@ class Replay:
     def abandon_try(self, scope: Scope) -> list[Scope]:
         """Abandons a try of a step, and returns the operations that were open in it."""
         scope.generation += 1
-        return [aborted for inner in list(scope.open) for aborted in self.abort(inner)]
+        return [aborted for inner in list(scope.open_children) for aborted in self.abort(inner)]
 
     def restart(self, scope: Scope, error: BaseException) -> bool:
-        """Resets a failed step for its next try. Returns whether the stream contains output of the failed
-        try.
-        """
-        has_unfinished = bool(scope.unfinished)
+        """Resets a failed step for its next try. Returns whether the stream contains output of the failed try."""
+        has_unfinished = bool(scope.unfinished_parts)
         self.failures.prepare_retry(error, scope)
         self._has_failed |= has_unfinished
         self._stop_writing(scope)
-        scope.namesakes.clear()
-        scope.final = []
-        scope.unfinished = []
-        scope.held = []
+        scope.matchers_by_name.clear()
+        scope.permanent_parts = []
+        scope.unfinished_parts = []
+        scope.buffered_parts = []
         scope.is_replaying = scope.key in self.records.marks
-        scope.has_dropped = False
+        scope.has_dropped_output = False
         scope.last_order = 0
         return has_unfinished
 
@@ -275,57 +266,59 @@ class Replay:
 
     def may_send(self, scope: Scope) -> bool:
         """Returns whether a scope's output is sent at once, instead of being buffered until the scope ends."""
-        return self._writer is scope or all(len(outer.open) <= 1 and not outer.held for outer in scope.path)
+        return self._writing_scope is scope or all(
+            len(outer.open_children) <= 1 and not outer.buffered_parts for outer in scope.path
+        )
 
     def write(self, scope: Scope, part: Part) -> None:
-        self.failures.note_write(scope)
+        self.failures.record_write(scope)
         if scope.is_replaying:
-            scope.has_dropped = True
+            scope.has_dropped_output = True
             if scope.parent:
-                append(scope.final, part)
-        elif scope.open:
+                append_part(scope.permanent_parts, part)
+        elif scope.open_children:
             raise Fatal(
                 "the handler wrote output outside a step while parallel branches were running. A replay "
                 "cannot reproduce the order of that output, so move the write into a step"
             )
         elif self.may_send(scope):
-            self._writer = scope
+            self._writing_scope = scope
             self.outbox.add(part)
             if scope.parent:
-                append(scope.unfinished, part)
+                append_part(scope.unfinished_parts, part)
         else:
-            append(scope.held, part)
+            append_part(scope.buffered_parts, part)
 
     def restore_output(self, scope: Scope, record: Record) -> bool:
-        """Restores a scope's output from its finished record. Returns whether that output still has to be
-        committed.
-        """
+        """Restores a scope's output from its finished record. Returns whether that output still has to be committed."""
         output = record.get("output", [])
-        final = state_of(record).get("final", 0) if record["attempt"] else 0
-        scope.final = list(output) if "marks" in record else output[:final]
-        if len(scope.final) == len(output):
+        permanent_count = state_of(record).get("final", 0) if record["attempt"] else 0
+        scope.permanent_parts = list(output) if "marks" in record else output[:permanent_count]
+        if len(scope.permanent_parts) == len(output):
             return False
         if record["status"] == "completed":
-            scope.held = list(output)
+            scope.buffered_parts = list(output)
             return True
 
         scope.is_replaying = False
-        for part in output[final:]:
+        for part in output[permanent_count:]:
             self.write(scope, part)
         self._unfinished_records[record["key"]] = None
         return False
 
-    def take_message(self, scope: Scope, key: str, id: str, text: str, at: int | None = None) -> None:
+    def consume_message(self, scope: Scope, key: str, id: str, text: str, at: int | None = None) -> None:
         """Records that the handler consumed a steering message.
 
         This does not commit, because a listener can consume a message in the middle of other output.
         """
         output: list[Part] = [{"type": "message", "id": id, "text": text}]
-        own: RecordChanges = {"kind": "message", "name": "", "status": "completed", "ended_ms": self.now()}
+        fields: RecordChanges = {"kind": "message", "name": "", "status": "completed", "ended_ms": self.now()}
         state: RecordState = {"message": id} if at is None else {"message": id, "at": at}
-        self.show_message(self.put(scope, key, {**own, "output": output, "result": text, "state": state}))
+        self.send_message_part(
+            self.put(scope, key, {**fields, "output": output, "result": text, "state": state})
+        )
 
-    def show_message(self, record: Record) -> None:
+    def send_message_part(self, record: Record) -> None:
         """Sends the part for a steering message, unless the stream already has it."""
         if "marks" not in record and record["key"] not in self._unfinished_records:
             for part in record.get("output", []):
@@ -337,11 +330,11 @@ class Replay:
     def record(self, scope: Scope, changes: RecordChanges) -> Record:
         """Changes a scope's record, which is sent with the next commit."""
         operation = scope.operation
-        known: RecordState = {}
-        if scope.among and operation.recognition == "step":
-            known = scope.among.state(operation.digest or "")
+        matching_flags: RecordState = {}
+        if scope.matcher and operation.matching == "step":
+            matching_flags = scope.matcher.state(operation.digest or "")
 
-        own: RecordChanges = {
+        identity: RecordChanges = {
             "kind": operation.kind,
             "name": operation.label,
             "digest": operation.digest,
@@ -354,10 +347,10 @@ class Replay:
             "order": None,
         }
 
-        state: RecordState = {**scope.state, **known, **state_of(changes)}
+        state: RecordState = {**scope.state, **matching_flags, **state_of(changes)}
         scope.is_recorded = True
         fields: RecordChanges = {
-            **own,
+            **identity,
             **times,
             "output": None,
             "result": None,
@@ -376,14 +369,14 @@ class Replay:
             times = {"tries": 1, "started_ms": self.now(), "began": self.records.last_order}
         return self.records.put(key, {**times, "attempt": self._attempt, **changes}, parent.key)
 
-    def ending(self) -> RecordChanges:
+    def end_fields(self) -> RecordChanges:
         """Assigns the next end order, and returns the record fields of an operation that ends now."""
         self.records.last_order += 1
         return {"ended_ms": self.now(), "order": self.records.last_order}
 
     def finish(self, scope: Scope, changes: RecordChanges) -> Record:
         """Records the end of an operation. The record includes the output, which a retried task sends again."""
-        parts = _extend([], [*scope.final, *scope.unfinished, *scope.held])
+        parts = _extend_parts([], [*scope.permanent_parts, *scope.unfinished_parts, *scope.buffered_parts])
         size = len(encode(parts)) if parts else 0
         if size > _OUTPUT_BYTES_ALWAYS_KEPT and size + len(encode(changes)) > _RECORD_BYTES_MAX:
             changes = {**changes, "state": {**state_of(changes), "output_omitted": True}}
@@ -391,34 +384,34 @@ class Replay:
         elif parts and scope.operation.kind != "race":
             changes = {**changes, "output": parts}
 
-        if (contender := scope.contender) and contender.parent:
-            changes = {**changes, "state": {**state_of(changes), "at": contender.finish(self.now())}}
-        record = self.record(scope, changes | self.ending())
+        if (race_operation := scope.race_operation) and race_operation.parent:
+            changes = {**changes, "state": {**state_of(changes), "at": race_operation.finish(self.now())}}
+        record = self.record(scope, changes | self.end_fields())
         self.set_order(scope, record["order"])
         return record
 
     def end_later(self, scope: Scope) -> None:
         """Moves a failed operation, whose error was delayed, behind the operations that ended in the meantime."""
-        record = self.records.put(scope.key, {"order": self.ending()["order"]})
+        record = self.records.put(scope.key, {"order": self.end_fields()["order"]})
         self.set_order(scope, record["order"])
 
-    def note_failure(self, scope: Scope, error: BaseException, changes: RecordChanges | None = None) -> None:
-        """Records an error as caught, because a replay must raise it again if the handler handles it and
-        continues.
-        """
+    def record_failure(
+        self, scope: Scope, error: BaseException, changes: RecordChanges | None = None
+    ) -> None:
+        """Records an error as caught, because a replay must raise it again if the handler handles it and continues."""
         if changes:
-            scope.has_discarded = bool(scope.held)
-            scope.held = []
+            scope.has_discarded_output = bool(scope.buffered_parts)
+            scope.buffered_parts = []
             record = self.finish(scope, {"status": "caught", **changes})
             # The two lists are not merged, so that a replay can send only the parts that are not permanent.
-            output = [*scope.final, *scope.unfinished] if "output" in record else None
-            marks = None if scope.unfinished else self.records.marks_of()
+            output = [*scope.permanent_parts, *scope.unfinished_parts] if "output" in record else None
+            marks = None if scope.unfinished_parts else self.records.marks_of()
             if scope.operation.kind == "event":
                 # The start of the wait made earlier output permanent, and only these marks tell a replay so.
                 marks = record.get("marks", marks)
-            state: RecordState = {**state_of(record), "final": len(scope.final)}
+            state: RecordState = {**state_of(record), "final": len(scope.permanent_parts)}
             self.records.put(scope.key, {"output": output, "marks": marks, "state": state})
-            if scope.unfinished:
+            if scope.unfinished_parts:
                 self._unfinished_records[scope.key] = None
 
         self.failures.add(scope, error)
@@ -427,27 +420,25 @@ class Replay:
 
     def may_commit(self, scope: Scope) -> bool:
         """Returns False while another branch has unfinished output, which a `step` part would make permanent."""
-        return self._writer in scope.path
+        return self._writing_scope in scope.path
 
     def commit(self, scope: Scope, keys: Iterable[str]) -> int:
-        """Sends the buffered output, then the pending records with a `step` part. Returns the commit's
-        number.
+        """Sends the buffered output, then the pending records with a `step` part. Returns the commit's number.
 
         `keys` are the keys of the scope's records.
         """
-        is_silent = not (scope.final or scope.unfinished or scope.held)
-        if self._has_failed and is_silent and scope.operation.kind in ("step", "branch", "race"):
-            # The current try may be about to fail, and the next try must be able to discard the failed step's
-            # output.
+        has_no_output = not (scope.permanent_parts or scope.unfinished_parts or scope.buffered_parts)
+        if self._has_failed and has_no_output and scope.operation.kind in ("step", "branch", "race"):
+            # The current try may be about to fail, and the next try must be able to discard the failed step's output.
             return self.save()
 
         for outer in scope.path:
-            for part in outer.held:
+            for part in outer.buffered_parts:
                 self.outbox.add(part)
-            _extend(outer.final, [*outer.unfinished, *outer.held])
-            outer.unfinished = []
-            outer.held = []
-            if outer.parent and not outer.parent.is_replaying and not outer.parent.has_discarded:
+            _extend_parts(outer.permanent_parts, [*outer.unfinished_parts, *outer.buffered_parts])
+            outer.unfinished_parts = []
+            outer.buffered_parts = []
+            if outer.parent and not outer.parent.is_replaying and not outer.parent.has_discarded_output:
                 self.records.marks[outer.parent.key] = outer.key
 
         for key in self._unfinished_records:
@@ -457,48 +448,40 @@ class Replay:
 
         self._unfinished_records.clear()
         self._has_failed = False
-        self._writer = self.root
+        self._writing_scope = self.root
         return self._send(is_step=True)
 
     def save(self, charged: str | None = None) -> int:
-        """Sends the pending records without making any output permanent. `charged` is sent in the same
-        request.
-        """
+        """Sends the pending records without making any output permanent. `charged` is sent in the same request."""
         return self._send(is_step=False, charged=charged)
 
     def withdraw_inside(self, key: str) -> None:
-        """Withdraws every open operation inside a record. The server then cancels those questions and child
-        tasks.
-        """
-        for record in filter(is_open, self.records.inside(key)):
+        """Withdraws every open operation inside a record. The server then cancels those questions and child tasks."""
+        for record in filter(is_open, self.records.children_of(key)):
             self.records.put(record["key"], {"status": "withdrawn", "ended_ms": self.now()})
             self.withdraw_inside(record["key"])
 
     # Divergence
 
-    def leave_behind(self, scope: Scope) -> list[Record]:
+    def flag_skipped_records(self, scope: Scope) -> list[Record]:
         """Flags the records directly inside a scope that the replay has not reached, and returns them."""
         skipped: list[Record] = []
-        for record in self.records.inside(scope.key):
+        for record in self.records.children_of(scope.key):
             key = record["key"]
-            if key in self._reached or record.get("left_behind") or key.startswith(STARTED):
+            if key in self._reached_keys or record.get("left_behind") or key.startswith(STARTED_PREFIX):
                 continue
             if record["kind"] != "message" and (is_finished(record) or record["status"] == "waiting"):
                 skipped.append(self.records.put(key, {"left_behind": True}))
         return skipped
 
     def check_output(self, scope: Scope) -> None:
-        """Fails if a scope ends before its mark, because it has then dropped output that the stream does not
-        have.
-        """
+        """Fails if a scope ends before its mark, because it has then dropped output that the stream does not have."""
         scope.check_effects()
-        if scope.has_dropped:
+        if scope.has_dropped_output:
             self._check_mark(scope)
 
     def check_waits(self) -> None:
-        """Fails if the handler begins a new wait before reaching its mark, because every replay would stop
-        there.
-        """
+        """Fails if the handler begins a new wait before reaching its mark, because every replay would stop there."""
         for outer in {outer for scope in self._waiting for outer in scope.path}:
             outer.check_effects()
         for scope, wait in self._waiting.items():
@@ -514,30 +497,30 @@ class Replay:
                 "that can change, such as the time, compute that value in a step"
             )
 
-    def _namesakes(self, parent: Scope, operation: Operation) -> Namesakes:
-        if operation.name not in parent.namesakes:
+    def _matcher_for(self, parent: Scope, operation: Operation) -> RecordMatcher:
+        if operation.name not in parent.matchers_by_name:
             stems = [f"{parent.key}/{name}" for name in (operation.name, operation.former_name) if name]
             stem = next(filter(self.records.with_stem, stems), stems[0])
-            parent.namesakes[operation.name] = Namesakes(stem, self.records.with_stem(stem))
-        return parent.namesakes[operation.name]
+            parent.matchers_by_name[operation.name] = RecordMatcher(stem, self.records.with_stem(stem))
+        return parent.matchers_by_name[operation.name]
 
     def _restore(self, scope: Scope, record: Record) -> None:
         status = record["status"]
         state = state_of(record)
-        goes_on = (
+        continues_record = (
             is_finished(record) or status == "waiting" or (status == "failed" and record["kind"] == "call")
         )
         scope.is_restored = True
-        scope.is_recorded = goes_on
-        scope.tries = record.get("tries", 0) + (0 if goes_on else 1)
+        scope.is_recorded = continues_record
+        scope.tries = record.get("tries", 0) + (0 if continues_record else 1)
         if status != "pending":
             scope.began = record.get("began", 0)
 
-        if goes_on:
+        if continues_record:
             scope.started_ms = record.get("started_ms", 0)
             self.set_order(scope, record.get("order"))
 
-        withdrawn = [record["question"]] if "question" in record and not goes_on else []
+        withdrawn = [record["question"]] if "question" in record and not continues_record else []
         if former_ids := state.get("former_ids", []) + withdrawn:
             scope.state["former_ids"] = former_ids
         if "idempotency_key" in state:
@@ -545,15 +528,15 @@ class Replay:
 
         if "failures" in state and is_open(record):
             scope.state["failures"] = state["failures"]
-        if goes_on and "corrected" in state:
+        if continues_record and "corrected" in state:
             scope.state["corrected"] = state["corrected"]
 
     def _stop_writing(self, scope: Scope) -> None:
-        if self._writer is scope:
-            self._writer = self.nearest_open(scope.parent)
+        if self._writing_scope is scope:
+            self._writing_scope = self.nearest_open(scope.parent)
 
     def _send(self, is_step: bool, charged: str | None = None) -> int:
-        for record in self._imported:
+        for record in self._imported_records:
             self.outbox.add_commit(False, [record])
-        self._imported = []
+        self._imported_records = []
         return self.outbox.add_commit(is_step, self.records.take_pending(), self.logs.take(), charged)

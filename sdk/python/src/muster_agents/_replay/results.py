@@ -17,20 +17,19 @@ from typing import Any
 from uuid import UUID
 from zoneinfo import ZoneInfo
 
-from .._shared.encoding import is_model, plain_form
+from .._shared.encoding import is_model, to_plain_value
 from .._shared.errors import Fatal
 from .._shared.values import Object
 from .records import Record, RecordChanges, RecordState, state_of
 
 _TAG = "$muster"
-# The server accepts JSON that is nested 64 levels deep, and the request around a record uses some of those
-# levels.
+# The server accepts JSON that is nested 64 levels deep, and the request around a record uses some of those levels.
 _DEPTH_MAX = 40
 _SURROGATE = re.compile("[\ud800-\udfff]")
 
 
 @dataclasses.dataclass(frozen=True)
-class Declared:
+class DeclaredType:
     """The return type that a step's function declares, as far as it is known before the step runs."""
 
     # Whether the function declares a return type. If it does not, values that JSON accepts are restored as
@@ -40,28 +39,26 @@ class Declared:
     classes: dict[str, type] = dataclasses.field(default_factory=dict)
 
     def find(self, module: str, name: str) -> Any:
-        """Returns the class with this path, or None. Nothing is imported, because the path comes from the
-        server.
-        """
+        """Returns the class with this path, or None. Nothing is imported, because the path comes from the server."""
         found: Any = sys.modules.get(module)
         for part in name.split("."):
             found = getattr(found, part, None)
         return found if isinstance(found, type) else self.classes.get(name.rpartition("<locals>.")[2])
 
 
-UNDECLARED = Declared()
+UNDECLARED = DeclaredType()
 
 
-class _Writer:
-    def __init__(self, declared: Declared) -> None:
+class _ResultEncoder:
+    def __init__(self, declared: DeclaredType) -> None:
         self.state: RecordState = {}
         self._declared = declared
 
-    def write(self, value: Any, is_exact: bool, depth: int) -> Any:
+    def encode(self, value: Any, is_exact: bool, depth: int) -> Any:
         if depth > _DEPTH_MAX:
             self.state["as_text"] = True
         if is_exact and isinstance(value, enum.Enum):
-            return self._instance("enum", value, value.value, depth)
+            return self._encode_instance("enum", value, value.value, depth)
         if value is None or isinstance(value, bool):
             return value
 
@@ -75,12 +72,12 @@ class _Writer:
         if isinstance(value, float):
             return float(value) if math.isfinite(value) else self._tag("float", str(value), depth)
         if isinstance(value, list) or (isinstance(value, tuple) and not is_exact):
-            return [self.write(item, is_exact, depth + 1) for item in value]
+            return [self.encode(item, is_exact, depth + 1) for item in value]
         if isinstance(value, dict):
-            return self._dict(value, is_exact, depth)
-        return self._other(value, depth)
+            return self._encode_dict(value, is_exact, depth)
+        return self._encode_other(value, depth)
 
-    def _dict(self, value: dict[Any, Any], is_exact: bool, depth: int) -> Any:
+    def _encode_dict(self, value: dict[Any, Any], is_exact: bool, depth: int) -> Any:
         if is_exact and type(value) in (Counter, OrderedDict):
             return self._tag(type(value).__name__, dict(value), depth)
 
@@ -99,72 +96,72 @@ class _Writer:
         if len(names) < len(value) or _TAG in value:
             return self._tag("dict", [[key, item] for key, item in value.items()], depth)
         items = zip(names, value.values(), strict=True)
-        return {self.write(name, False, depth): self.write(item, is_exact, depth + 1) for name, item in items}
+        return {
+            self.encode(name, False, depth): self.encode(item, is_exact, depth + 1) for name, item in items
+        }
 
-    def _other(self, value: Any, depth: int) -> Any:
+    def _encode_other(self, value: Any, depth: int) -> Any:
         if is_model(type(value)):
-            return self._model(value, depth)
+            return self._encode_model(value, depth)
         if dataclasses.is_dataclass(type(value)):
             fields = {field.name: getattr(value, field.name) for field in dataclasses.fields(value)}
-            return self._instance("dataclass", value, getattr(value, "__dict__", {}) | fields, depth)
+            return self._encode_instance("dataclass", value, getattr(value, "__dict__", {}) | fields, depth)
 
         match value:
             case enum.Enum():
-                return self._instance("enum", value, value.value, depth)
+                return self._encode_instance("enum", value, value.value, depth)
             case tuple() if hasattr(value, "_fields"):
-                return self._instance("namedtuple", value, list(value), depth)
+                return self._encode_instance("namedtuple", value, list(value), depth)
             case datetime():
                 return self._tag("datetime", [value.isoformat(), getattr(value.tzinfo, "key", None)], depth)
             case timedelta():
                 return self._tag("timedelta", [value.days, value.seconds, value.microseconds], depth)
             case tuple() | set() | frozenset():
                 return self._tag(_tag_of(value), list(value), depth)
-        return self._tag(_tag_of(value), plain_form(value), depth)
+        return self._tag(_tag_of(value), to_plain_value(value), depth)
 
-    def _model(self, value: Any, depth: int) -> Any:
-        """Encodes a Pydantic model by its attributes, because its JSON may omit fields, and validators would
-        run twice.
-        """
+    def _encode_model(self, value: Any, depth: int) -> Any:
+        """Encodes a model's attributes, because its JSON may omit fields, and validators would run twice."""
         try:
             fields = {name: item for name, item in vars(value).items() if name in type(value).model_fields}
-            form = [
+            payload = [
                 fields | (value.model_extra or {}),
                 sorted(value.model_fields_set),
                 value.__pydantic_private__,
             ]
-            return self._instance("model", value, form, depth)
+            return self._encode_instance("model", value, payload, depth)
         except TypeError:
             text = value.model_dump_json(by_alias=True, round_trip=True)
             if vars(type(value).model_validate_json(text)) != vars(value):
                 raise
-            return self._instance("model_json", value, text, depth)
+            return self._encode_instance("model_json", value, text, depth)
 
-    def _instance(self, tag: str, value: Any, form: Any, depth: int) -> Any:
+    def _encode_instance(self, tag: str, value: Any, payload: Any, depth: int) -> Any:
         cls = type(value)
         if self._declared.find(cls.__module__, cls.__qualname__) is not cls:
             raise TypeError(
                 f"a replay could not find the class {cls.__name__}: add the class to the return "
                 "annotation of the step's function"
             )
-        return {**self._tag(tag, form, depth), "class": [cls.__module__, cls.__qualname__]}
+        return {**self._tag(tag, payload, depth), "class": [cls.__module__, cls.__qualname__]}
 
-    def _tag(self, tag: str, form: Any, depth: int) -> Object:
+    def _tag(self, tag: str, payload: Any, depth: int) -> Object:
         self.state["tagged"] = True
-        return {_TAG: tag, "value": self.write(form, True, depth + 1)}
+        return {_TAG: tag, "value": self.encode(payload, True, depth + 1)}
 
 
 def _tag_of(value: Any) -> str:
     names = ("Path" if cls is PurePath else cls.__name__ for cls in type(value).__mro__)
-    return next((name for name in names if name in _READERS), "")
+    return next((name for name in names if name in _DECODERS), "")
 
 
-def _read_datetime(form: list[Any]) -> datetime:
-    moment = datetime.fromisoformat(form[0])
-    zone = form[1]
+def _decode_datetime(payload: list[Any]) -> datetime:
+    moment = datetime.fromisoformat(payload[0])
+    zone = payload[1]
     return moment.astimezone(ZoneInfo(zone)) if zone else moment
 
 
-_READERS: dict[str, Callable[[Any], Any]] = {
+_DECODERS: dict[str, Callable[[Any], Any]] = {
     "int": lambda form: int(form, 16),
     "float": float,
     "dict": dict,
@@ -175,7 +172,7 @@ _READERS: dict[str, Callable[[Any], Any]] = {
     "frozenset": frozenset,
     "bytes": base64.b64decode,
     "bytearray": lambda form: bytearray(base64.b64decode(form)),
-    "datetime": _read_datetime,
+    "datetime": _decode_datetime,
     "date": date.fromisoformat,
     "time": time.fromisoformat,
     "timedelta": lambda form: timedelta(*form),
@@ -185,55 +182,53 @@ _READERS: dict[str, Callable[[Any], Any]] = {
 }
 
 
-def _read_dataclass(cls: Any, form: Object) -> Any:
-    """Restores a dataclass without running `__init__`. A field that was added since the recording gets its
-    default.
-    """
+def _decode_dataclass(cls: Any, payload: Object) -> Any:
+    """Restores a dataclass without running `__init__`. A field that was added since the recording gets its default."""
     instance = cls.__new__(cls)
     for field in dataclasses.fields(cls):
-        if field.name not in form and field.default_factory is not dataclasses.MISSING:
-            form[field.name] = field.default_factory()
-        elif field.name not in form and field.default is not dataclasses.MISSING:
-            form[field.name] = field.default
-    for name, item in form.items():
+        if field.name not in payload and field.default_factory is not dataclasses.MISSING:
+            payload[field.name] = field.default_factory()
+        elif field.name not in payload and field.default is not dataclasses.MISSING:
+            payload[field.name] = field.default
+    for name, item in payload.items():
         with suppress(AttributeError):
             object.__setattr__(instance, name, item)
     return instance
 
 
-def _read_model(cls: Any, fields: Object, given: list[str], private: Object | None) -> Any:
+def _decode_model(cls: Any, fields: Object, fields_set: list[str], private: Object | None) -> Any:
     """Restores a model as pickle does, so no validator runs. A field that was added since then gets its default."""
-    own = {}
+    values = {}
     for name, field in cls.model_fields.items():
         if name in fields:
-            own[name] = fields.pop(name)
+            values[name] = fields.pop(name)
         elif not field.is_required():
-            own[name] = field.get_default(call_default_factory=True)
+            values[name] = field.get_default(call_default_factory=True)
 
     extra = fields if cls.model_config.get("extra") == "allow" else None
     instance = cls.__new__(cls)
     instance.__setstate__(
         {
-            "__dict__": own,
+            "__dict__": values,
             "__pydantic_extra__": extra,
-            "__pydantic_fields_set__": set(given),
+            "__pydantic_fields_set__": set(fields_set),
             "__pydantic_private__": private,
         }
     )
     return instance
 
 
-def _read_instance(tag: str, cls: Any, form: Any) -> Any:
+def _decode_instance(tag: str, cls: Any, payload: Any) -> Any:
     if tag == "model" and is_model(cls):
-        return _read_model(cls, *form)
+        return _decode_model(cls, *payload)
     if tag == "model_json" and is_model(cls):
-        return cls.model_validate_json(form)
+        return cls.model_validate_json(payload)
     if tag == "dataclass" and dataclasses.is_dataclass(cls):
-        return _read_dataclass(cls, form)
+        return _decode_dataclass(cls, payload)
     if tag == "enum" and issubclass(cls, enum.Enum):
-        return cls(form)
+        return cls(payload)
     if tag == "namedtuple" and hasattr(cls, "_fields") and issubclass(cls, tuple):
-        return cls(*form)
+        return cls(*payload)
 
     raise TypeError(
         f"{cls.__name__} was a {tag} class when the result was recorded, but has changed since. Restore "
@@ -241,17 +236,17 @@ def _read_instance(tag: str, cls: Any, form: Any) -> Any:
     )
 
 
-def encode_result(what: str, value: Any, declared: Declared = UNDECLARED) -> RecordChanges:
+def encode_result(what: str, value: Any, declared: DeclaredType = UNDECLARED) -> RecordChanges:
     """Returns the record fields that store a value. `what` names the value in an error message."""
-    writer = _Writer(declared)
+    encoder = _ResultEncoder(declared)
     try:
-        result = writer.write(value, declared.is_exact, 0)
+        result = encoder.encode(value, declared.is_exact, 0)
     except Exception as error:
         raise Fatal(f"{what} must be JSON: {error}") from None
-    return {"result": json.dumps(result) if "as_text" in writer.state else result, "state": writer.state}
+    return {"result": json.dumps(result) if "as_text" in encoder.state else result, "state": encoder.state}
 
 
-def decode_result(encoded: Record | RecordChanges, declared: Declared = UNDECLARED) -> Any:
+def decode_result(encoded: Record | RecordChanges, declared: DeclaredType = UNDECLARED) -> Any:
     """Returns a new copy of the recorded value on every call, because the handler may modify it."""
     result = encoded.get("result")
     state = state_of(encoded)
@@ -262,13 +257,13 @@ def decode_result(encoded: Record | RecordChanges, declared: Declared = UNDECLAR
         if _TAG not in item:
             return item
         if "class" not in item:
-            return _READERS[item[_TAG]](item["value"])
+            return _DECODERS[item[_TAG]](item["value"])
         if not (cls := declared.find(*item["class"])):
             raise TypeError(
                 f"the class {'.'.join(item['class'])} is not imported: import it, or add it to the "
                 "function's return annotation"
             )
-        return _read_instance(item[_TAG], cls, item["value"])
+        return _decode_instance(item[_TAG], cls, item["value"])
 
     text = str(result) if state.get("as_text") else json.dumps(result)
     try:

@@ -1,5 +1,4 @@
-"""The in-memory state of a running handler, or of one of its operations (a step, a question, a call and so
-on).
+"""The in-memory state of a running handler, or of one of its operations (a step, a question, a call and so on).
 
 The handler and its operations form a tree of scopes. replay.py explains how their output is sent.
 """
@@ -10,8 +9,8 @@ from dataclasses import dataclass, field
 from typing import Literal
 
 from .._shared.parts import Part
-from .contenders import Contender
-from .namesakes import Namesakes
+from .race_order import RaceOperation
+from .record_matching import RecordMatcher
 from .records import Kind, RecordState
 
 
@@ -40,7 +39,7 @@ class Operation:
     label: str = ""
     digest: str | None = None
     # The rules by which the operation is matched to a record. By default, it is matched by position.
-    recognition: Literal["step", "sleep"] | None = None
+    matching: Literal["step", "sleep"] | None = None
     # What `name` was in an earlier version of the handler.
     former_name: str | None = None
     # For a call to an agent's id: the digest of the capability and the agreement, which `name` lacks.
@@ -50,7 +49,7 @@ class Operation:
 
 
 @dataclass
-class Reports:
+class UsageReports:
     """The usage reports that one try of a scope has made."""
 
     generation: int
@@ -69,36 +68,34 @@ class Scope:
         # The scopes from the handler down to this one.
         self.path: list[Scope] = [*parent.path, self] if parent else [self]
         # The open operations directly inside this scope.
-        self.open: set[Scope] = set()
+        self.open_children: set[Scope] = set()
         # For each name of an operation directly inside this scope, the matcher that assigns the record keys.
-        self.namesakes: dict[str, Namesakes] = {}
+        self.matchers_by_name: dict[str, RecordMatcher] = {}
         # The matcher for this operation's own name, and the operation's position among those with that name.
-        self.among: Namesakes | None = None
-        self.place = 0
+        self.matcher: RecordMatcher | None = None
+        self.position = 0
 
         # Whether the scope is repeating output that is already permanent, and whether it has dropped any of it.
         self.is_replaying = False
-        self.has_dropped = False
+        self.has_dropped_output = False
         # Whether the scope failed with buffered output. Its output mark then stays where it is, even if an
         # operation inside it continues and commits.
-        self.has_discarded = False
-        # The scope's output: the permanent parts, the parts sent since then, and the parts buffered until it
-        # ends.
-        self.final: list[Part] = []
-        self.unfinished: list[Part] = []
-        self.held: list[Part] = []
+        self.has_discarded_output = False
+        # The scope's output: the permanent parts, the parts sent since then, and the parts buffered until it ends.
+        self.permanent_parts: list[Part] = []
+        self.unfinished_parts: list[Part] = []
+        self.buffered_parts: list[Part] = []
 
         self.wait: Wait | None = None
         # Set if the operation is a race or is inside one.
-        self.contender: Contender | None = None
+        self.race_operation: RaceOperation | None = None
         # For a wait outside any race that a replay has resumed, the time that the server stored for its end.
         self.stored_end: int | None = None
         # The operation's position in the order in which operations ended, once that is known.
         self.order: int | None = None
         # The `order` of the last operation that ended directly inside this scope.
         self.last_order = 0
-        # Whether an earlier attempt recorded the operation, and whether its record is current for this
-        # attempt.
+        # Whether an earlier attempt recorded the operation, and whether its record is current for this attempt.
         self.is_restored = False
         self.is_recorded = False
         # Whether the operation lost a race or timed out, so that anything it still does is ignored.
@@ -106,7 +103,7 @@ class Scope:
         # Increases when a try of a step is abandoned, because that try's function may still be running.
         self.generation = 0
 
-        self.reports: Reports | None = None
+        self.usage_reports: UsageReports | None = None
 
         self.tries = 1
         self.started_ms = 0
@@ -116,8 +113,8 @@ class Scope:
 
     @property
     def is_open(self) -> bool:
-        return self.parent is not None and self in self.parent.open
+        return self.parent is not None and self in self.parent.open_children
 
     def check_effects(self) -> None:
-        for namesakes in self.namesakes.values():
-            namesakes.check_effects()
+        for matcher in self.matchers_by_name.values():
+            matcher.check_effects()

@@ -29,6 +29,6 @@ class TextDigest:
         end = len(text) if start == -1 else start
         self._hash.update(_quoted(text[:end])[1:-1])
         self._unhashed = [text[end:]]
-        whole = self._hash.copy()
-        whole.update(_quoted(text[end:])[1:])
-        return self._length, whole.hexdigest()[:24]
+        full_hash = self._hash.copy()
+        full_hash.update(_quoted(text[end:])[1:])
+        return self._length, full_hash.hexdigest()[:24]

@@ -20,8 +20,8 @@ from .._shared.documents import FileMetadata, StreamEvent, Turn
 from .._shared.errors import InvalidRequest, MusterError, Unauthorized, Unavailable, error_class
 from .._shared.values import Object, encode, without_none
 from .proxy import find_proxy
-from .settings import Key, KeyFunction, find_url
-from .uploads import Content
+from .settings import KeyFunction, KeySource, find_url
+from .uploads import UploadContent
 
 # How long to retry. If the server has never responded, the URL is more likely wrong than the server down.
 FIRST_CONTACT_SECONDS = 5
@@ -31,7 +31,7 @@ _TIMEOUT = httpx.Timeout(40, connect=5)
 _CONCURRENT_REQUESTS = 32
 _PAGE_ITEMS = 100
 # A response without any of these fields is not from Muster. The routes under /v1 have no `data` envelope.
-_ANSWER_FIELDS = ("data", "token", "delivered")
+_RESPONSE_FIELDS = ("data", "token", "delivered")
 
 tls_context = functools.cache(httpx.create_ssl_context)
 
@@ -49,9 +49,7 @@ def bearer(key: str) -> dict[str, str]:
 
 
 async def back_off(failures: int, at_least_ms: float = 0) -> None:
-    """Sleeps before a retry, for much less than the ten seconds for which a disconnected worker keeps its
-    claims.
-    """
+    """Sleeps before a retry, for much less than the ten seconds for which a disconnected worker keeps its claims."""
     await asyncio.sleep(at_least_ms / 1000 + 0.125 * 2 ** min(failures, 4) * random.uniform(0.5, 1))
 
 
@@ -66,22 +64,22 @@ def path_of(collection: str, name: str) -> str:
 
 
 @dataclass
-class _Tries:
+class _RetryState:
     """The state of one request or stream across its retries."""
 
     # The key is reused until the server rejects it, because the key function may also fail during an outage.
     key: str = field(repr=False)
-    has_renewed: bool = False
-    failures: list[float] = field(default_factory=list)
+    has_renewed_key: bool = False
+    failure_times: list[float] = field(default_factory=list)
 
 
 class Api:
     def __init__(self, url: str | None, key: str | KeyFunction | None, *key_names: str) -> None:
         self.url = find_url(url)
-        self.key = Key(key, *key_names)
+        self.key = KeySource(key, *key_names)
         self.proxy = find_proxy(self.url)
         self.proxy_tls = _proxy_tls_context() if self.proxy and self.proxy.startswith("https:") else None
-        self._patience = FIRST_CONTACT_SECONDS
+        self._retry_seconds = FIRST_CONTACT_SECONDS
         self._pools: dict[asyncio.AbstractEventLoop, tuple[httpx.AsyncClient, asyncio.Semaphore]] = {}
 
     @property
@@ -95,8 +93,9 @@ class Api:
         return {"base_url": self.url, "verify": tls_context(), "proxy": proxy, "trust_env": False}
 
     def _pool(self) -> tuple[httpx.AsyncClient, asyncio.Semaphore]:
-        """Returns the current event loop's client and request limit. A connection only works in the loop that
-        opened it.
+        """Returns the current event loop's client and request limit.
+
+        A connection only works in the loop that opened it.
         """
         loop = asyncio.get_running_loop()
         if loop not in self._pools:
@@ -120,43 +119,43 @@ class Api:
         envelope = await self._envelope(method, path, body, query)
         return envelope.get("data", envelope)
 
-    async def upload(self, path: str, content: Content, media_type: str, **query: Any) -> FileMetadata:
+    async def upload(self, path: str, content: UploadContent, media_type: str, **query: Any) -> FileMetadata:
         """Uploads a file. A retry is safe, because the server treats a repeated upload as the same file."""
         headers = {"content-type": media_type, "content-length": str(content.size)}
-        return cast(FileMetadata, (await self._exchange("POST", path, content, query, headers))["data"])
+        return cast(FileMetadata, (await self._send("POST", path, content, query, headers))["data"])
 
     async def download(self, path: str, size: int, **query: Any) -> AsyncGenerator[bytes, None]:
         """Yields exactly `size` bytes. After an interruption, it requests the remaining range."""
-        tries = _Tries(await self.key.current())
-        given = 0
+        retry_state = _RetryState(await self.key.current())
+        yielded_bytes = 0
         params = without_none(**query)
 
-        while given < size:
-            headers = {**bearer(tries.key), "accept-encoding": "identity"}
-            if given:
-                headers["range"] = f"bytes={given}-"
+        while yielded_bytes < size:
+            headers = {**bearer(retry_state.key), "accept-encoding": "identity"}
+            if yielded_bytes:
+                headers["range"] = f"bytes={yielded_bytes}-"
             try:
                 async with self._pool()[0].stream("GET", path, params=params, headers=headers) as response:
                     if response.status_code not in (200, 206):
                         await response.aread()
-                        raise self.refusal(response)
+                        raise self.error_from_response(response)
                     # A proxy may ignore the range.
-                    place = given if response.status_code == 206 else 0
+                    offset = yielded_bytes if response.status_code == 206 else 0
                     async for piece in response.aiter_bytes():
-                        place += len(piece)
-                        if place > size:
+                        offset += len(piece)
+                        if offset > size:
                             raise MusterError(
                                 f"the download from {self.url} returned more bytes than the size of the file",
                                 "invalid_response",
                             )
-                        if place > given:
-                            yield piece[given - place :]
-                            given = place
-                            tries = _Tries(tries.key)
+                        if offset > yielded_bytes:
+                            yield piece[yielded_bytes - offset :]
+                            yielded_bytes = offset
+                            retry_state = _RetryState(retry_state.key)
                 raise httpx.ReadError("the download was interrupted")
             except (httpx.RequestError, Unauthorized, Unavailable) as error:
-                if given < size:
-                    await self._recover(error, tries)
+                if yielded_bytes < size:
+                    await self._recover(error, retry_state)
 
     async def turns(self, path: str, **query: Any) -> list[Turn]:
         """Returns the turns on all pages of a history, oldest first."""
@@ -183,88 +182,89 @@ class Api:
         return turns[-1]
 
     async def events(self, path: str, after: str) -> AsyncGenerator[tuple[str, StreamEvent], None]:
-        """Yields server-sent events. It reconnects after every interruption, so the caller must detect the
-        end.
-        """
-        tries = _Tries(await self.key.current())
+        """Yields server-sent events. It reconnects after every interruption, so the caller must detect the end."""
+        retry_state = _RetryState(await self.key.current())
         while True:
-            headers = {**bearer(tries.key), "accept": "text/event-stream", "last-event-id": after}
+            headers = {**bearer(retry_state.key), "accept": "text/event-stream", "last-event-id": after}
             try:
                 async with self._pool()[0].stream("GET", path, headers=headers) as response:
                     if "text/event-stream" not in response.headers.get("content-type", ""):
                         await response.aread()
-                        raise self.refusal(response)
-                    self._patience = OUTAGE_SECONDS
+                        raise self.error_from_response(response)
+                    self._retry_seconds = OUTAGE_SECONDS
                     async with aclosing(_read_events(response)) as events:
                         async for event in events:
                             if event["event"] != "stream.interrupted":
-                                tries.failures.clear()
+                                retry_state.failure_times.clear()
                                 after = event.get("id", after)
                                 yield event["event"], json.loads(event["data"])
                 raise httpx.ReadError("the stream was interrupted")
             except (httpx.RequestError, Unauthorized, Unavailable) as error:
-                await self._recover(error, tries)
+                await self._recover(error, retry_state)
 
     async def _envelope(
         self, method: str, path: str, body: Mapping[str, object] | None, query: Object
     ) -> Object:
-        return await self._exchange(method, path, None if body is None else encode(body), query, {})
+        return await self._send(method, path, None if body is None else encode(body), query, {})
 
-    async def _exchange(
-        self, method: str, path: str, body: bytes | Content | None, query: Object, headers: dict[str, str]
+    async def _send(
+        self,
+        method: str,
+        path: str,
+        body: bytes | UploadContent | None,
+        query: Object,
+        headers: dict[str, str],
     ) -> Object:
         http, concurrency = self._pool()
-        tries = _Tries(await self.key.current())
+        retry_state = _RetryState(await self.key.current())
         while True:
             try:
                 async with concurrency:
                     response = await http.request(
                         method,
                         path,
-                        content=body.pieces() if isinstance(body, Content) else body,
+                        content=body.pieces() if isinstance(body, UploadContent) else body,
                         params=without_none(**query),
-                        headers=headers | bearer(tries.key),
+                        headers=headers | bearer(retry_state.key),
                     )
                 envelope = _json_object(response)
-                if not response.is_success or envelope.keys().isdisjoint(_ANSWER_FIELDS):
-                    raise self.refusal(response)
-                self._patience = OUTAGE_SECONDS
+                if not response.is_success or envelope.keys().isdisjoint(_RESPONSE_FIELDS):
+                    raise self.error_from_response(response)
+                self._retry_seconds = OUTAGE_SECONDS
                 return envelope
             except (httpx.RequestError, Unauthorized, Unavailable) as error:
-                await self._recover(error, tries)
+                await self._recover(error, retry_state)
 
-    async def _recover(self, error: httpx.RequestError | MusterError, tries: _Tries) -> None:
-        """Prepares the next try by renewing the key or sleeping, or raises the error if the request should
-        give up.
-        """
+    async def _recover(self, error: httpx.RequestError | MusterError, retry_state: _RetryState) -> None:
+        """Prepares the next try by renewing the key or sleeping, or raises the error if the request should give up."""
         if isinstance(error, Unauthorized):
-            if self.key.function is None or tries.has_renewed:
+            if self.key.function is None or retry_state.has_renewed_key:
                 raise error
-            tries.key = await self.key.current()
-            tries.has_renewed = True
+            retry_state.key = await self.key.current()
+            retry_state.has_renewed_key = True
             return
 
-        tries.has_renewed = False
+        retry_state.has_renewed_key = False
         failure = error if isinstance(error, MusterError) else self.unreachable(str(error) or "timed out")
-        tries.failures.append(time.monotonic())
-        if tries.failures[-1] - tries.failures[0] > self._patience:
+        retry_state.failure_times.append(time.monotonic())
+        if retry_state.failure_times[-1] - retry_state.failure_times[0] > self._retry_seconds:
             raise failure from None
-        await back_off(len(tries.failures), failure.details.get("retry_after_ms", 0))
+        await back_off(len(retry_state.failure_times), failure.details.get("retry_after_ms", 0))
 
-    def unreachable(self, why: str) -> Unavailable:
+    def unreachable(self, reason: str) -> Unavailable:
         route = ""
         advice = "start it with `muster dev`"
         if self.proxy:
             route = f" through the proxy {httpx.URL(self.proxy).netloc.decode()}"
             advice = "add Muster's host name to NO_PROXY"
-        message = f"Cannot reach Muster at {self.url}{route} ({why}): {advice}, or correct MUSTER_URL."
+        message = f"Cannot reach Muster at {self.url}{route} ({reason}): {advice}, or correct MUSTER_URL."
         return Unavailable(message, "unreachable")
 
-    def refusal(self, response: httpx.Response) -> MusterError:
+    def error_from_response(self, response: httpx.Response) -> MusterError:
         status = response.status_code
         match _json_object(response):
             case {"errors": [{"message": str(message), "details": {"reason": str(code)}} as first, *_]}:
-                self._patience = OUTAGE_SECONDS
+                self._retry_seconds = OUTAGE_SECONDS
                 details = first["details"] | without_none(field=first.get("field"))
             case {"error": str(code), "message": str(message)}:
                 details = {}
@@ -289,9 +289,7 @@ def _json_object(response: httpx.Response) -> Object:
 
 
 async def _read_events(response: httpx.Response) -> AsyncGenerator[dict[str, str], None]:
-    """Parses server-sent events. `aiter_lines` is not used, because it also splits at characters such as
-    U+2028.
-    """
+    """Parses server-sent events. `aiter_lines` is not used, because it also splits at characters such as U+2028."""
     line = bytearray()
     fields: dict[str, str] = {}
     async for received in response.aiter_bytes():

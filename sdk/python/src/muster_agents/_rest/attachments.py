@@ -51,9 +51,7 @@ class Attachments:
         return turns
 
     async def load(self, parts: Sequence[Part]) -> None:
-        """Loads the files in place, newest first. `parts` is oldest first. A later call gets the remaining
-        capacity.
-        """
+        """Loads the files in place, newest first. `parts` is oldest first. A later call gets the remaining capacity."""
         stored = [
             (part, id) for part in parts if part["type"] == "file" and (id := referenced_id(part["url"]))
         ]
@@ -67,7 +65,7 @@ class Attachments:
                 loads.append(self._sign(part, file))
             elif file and file["size"] <= self._bytes_left:
                 self._bytes_left -= file["size"]
-                loads.append(self._fill(part, file))
+                loads.append(self._inline_content(part, file))
         await asyncio.gather(*map(_unless_deleted, loads))
         self.loaded[:0] = [part for part, _ in reversed(newest) if part["url"].startswith("data:")]
 
@@ -75,7 +73,7 @@ class Attachments:
         part["url"] = await self._transfers.url(file)
         part["file_id"] = file["id"]
 
-    async def _fill(self, part: FilePart, file: FileMetadata) -> None:
+    async def _inline_content(self, part: FilePart, file: FileMetadata) -> None:
         content = base64.b64encode(await self._transfers.content(file)).decode()
         media_type = re.sub("[, ]", "", file["media_type"])
         part["url"] = f"data:{media_type};base64,{content}"

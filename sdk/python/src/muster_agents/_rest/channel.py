@@ -19,7 +19,7 @@ from .api import Api, back_off, bearer, tls_context
 
 log = logging.getLogger("muster_agents")
 
-_RETRYABLE = {
+_RETRYABLE_CODES = {
     "channel_crash",
     "draining",
     "internal_error",
@@ -40,7 +40,7 @@ class _Reply(TypedDict):
     response: Object
 
 
-def _refusal(error: InvalidStatus) -> Unauthorized:
+def _unauthorized_error(error: InvalidStatus) -> Unauthorized:
     try:
         reason = json.loads(error.response.body or b"")["errors"][0]["message"]
     except (ValueError, LookupError, TypeError):
@@ -59,14 +59,15 @@ class Channel:
         self._refs = itertools.count(1)
         self._replies: dict[str, asyncio.Future[_Reply]] = {}
         self._socket: ClientConnection | None = None
-        self._cut_socket: ClientConnection | None = None
+        self._disconnected_socket: ClientConnection | None = None
 
-    def cut(self) -> None:
-        """Disconnects from another thread while the event loop is blocked. The channel reconnects when the
-        loop resumes.
+    def force_disconnect(self) -> None:
+        """Disconnects from another thread while the event loop is blocked.
+
+        The channel reconnects when the loop resumes.
         """
         if socket := self._socket:
-            self._cut_socket = socket
+            self._disconnected_socket = socket
             # The transport has no socket if it is already closed. uvloop allows `shutdown` only on a duplicate.
             with suppress(OSError, AttributeError), socket.transport.get_extra_info("socket").dup() as raw:
                 raw.shutdown(SHUT_RDWR)
@@ -77,8 +78,8 @@ class Channel:
         """Stays connected until it is cancelled or the server rejects it."""
         failures = 0
         has_joined = False
-        was_refused = False
-        logged = ""
+        was_rejected = False
+        last_logged = ""
 
         while True:
             try:
@@ -89,24 +90,24 @@ class Channel:
                         await on_join()
                     failures = 0
                     has_joined = True
-                    was_refused = False
-                    logged = ""
-                    if not reader.done() and self._socket is not self._cut_socket:
+                    was_rejected = False
+                    last_logged = ""
+                    if not reader.done() and self._socket is not self._disconnected_socket:
                         self.is_ready.set()
                     await reader
                 log.warning("the connection to Muster was lost; reconnecting")
             except (OSError, EOFError, asyncio.TimeoutError, WebSocketException, Unavailable) as error:
                 if isinstance(error, InvalidStatus) and error.response.status_code in (401, 403):
-                    if was_refused or self._api.key.function is None:
-                        raise _refusal(error) from None
-                    was_refused = True
-                why = f"the WebSocket connection failed: {str(error) or 'timed out'}"
-                failure = error if isinstance(error, Unavailable) else self._api.unreachable(why)
+                    if was_rejected or self._api.key.function is None:
+                        raise _unauthorized_error(error) from None
+                    was_rejected = True
+                reason = f"the WebSocket connection failed: {str(error) or 'timed out'}"
+                failure = error if isinstance(error, Unavailable) else self._api.unreachable(reason)
                 if not has_joined and failures >= _FIRST_CONNECTS_MAX:
                     raise failure from None
-                if has_joined and str(failure) != logged:
-                    logged = str(failure)
-                    log.warning("%s", logged)
+                if has_joined and str(failure) != last_logged:
+                    last_logged = str(failure)
+                    log.warning("%s", last_logged)
             await back_off(failures)
             failures += 1
 
@@ -137,7 +138,7 @@ class Channel:
         try:
             async for frame in socket:
                 _, ref, _, event, payload = json.loads(frame)
-                if socket is self._cut_socket:
+                if socket is self._disconnected_socket:
                     self.is_ready.clear()
                 if event in ("phx_error", "phx_close"):
                     break
@@ -190,5 +191,5 @@ class Channel:
             return response
 
         code: str = response["reason"]
-        error_type = Unavailable if code in _RETRYABLE else MusterError
+        error_type = Unavailable if code in _RETRYABLE_CODES else MusterError
         raise error_type(response.get("message") or code, code, response)

@@ -20,9 +20,7 @@ class Negotiator:
         self._signer: tuple[str, SigningKey] | None = None
 
     async def signer(self) -> tuple[str, SigningKey]:
-        """Returns the agent's id and signing key. The first call registers the public key if the agent has
-        none.
-        """
+        """Returns the agent's id and signing key. The first call registers the public key if the agent has none."""
         if not self._signer:
             key = SigningKey(find_signing_key(self._seed))
             self._signer = await self._register(key), key
@@ -47,7 +45,7 @@ class Negotiator:
         """Responds to the latest offer, unless another move comes first. Returns the negotiation's new state."""
         action, body = await self._request_for(before, move)
         try:
-            answer = await self._api.request(
+            response = await self._api.request(
                 "POST", f"{path_of('negotiations', before['id'])}/{action}", body
             )
         except Unavailable:
@@ -57,7 +55,7 @@ class Negotiator:
             if after["status"] == "open" and after["round"] == before["round"]:
                 raise
             return after
-        return await self.read(before["id"]) if isinstance(move, Accept) else cast(Negotiation, answer)
+        return await self.read(before["id"]) if isinstance(move, Accept) else cast(Negotiation, response)
 
     async def _request_for(self, negotiation: Negotiation, move: Move) -> tuple[str, Object]:
         if isinstance(move, Reject):
@@ -66,7 +64,7 @@ class Negotiator:
         agent, key = await self.signer()
         id = negotiation["id"]
         terms = negotiation["terms"]
-        offers = Offers.of(negotiation)
+        offers = Offers.from_negotiation(negotiation)
         if isinstance(move, Counter):
             number = 1 + sum(offer["agent_id"] == agent for offer in negotiation["offers"])
             return "counter", {
@@ -75,11 +73,13 @@ class Negotiator:
                 "signature": key.sign(offer_statement(id, agent, number, move.amount, terms)),
             }
 
-        asked = offers.seller[-1] if offers.seller else None
+        seller_offer = offers.seller[-1] if offers.seller else None
         return "accept", {
             "amount": format_amount(offers.price),
             "key": f"{id}:{negotiation['round']}",
-            "signature": key.sign(accept_statement(id, agent, offers.price, offers.buyer[-1], asked, terms)),
+            "signature": key.sign(
+                accept_statement(id, agent, offers.price, offers.buyer[-1], seller_offer, terms)
+            ),
         }
 
     async def _register(self, key: SigningKey) -> str:

@@ -14,7 +14,7 @@ import httpx
 from .._shared.errors import InvalidRequest
 
 # These hosts never use a proxy, which would look for them on its own machine.
-_LOCAL = "localhost,127.0.0.0/8,0.0.0.0,::1,::"
+_LOCAL_HOSTS = "localhost,127.0.0.0/8,0.0.0.0,::1,::"
 # The credentials end at the last "@", because people leave "@" and "#" in a password unescaped.
 _PROXY = re.compile(
     r"(?:(https?|socks5h?)://)?(?:(.*)@)?([\w.-]+|\[[0-9a-f:.]+\])(?::(\d+))?(?:/(?!/).*)?", re.IGNORECASE
@@ -29,8 +29,8 @@ def find_proxy(url: str) -> str | None:
     name = target.scheme if settings.get(target.scheme) else "all"
     host = target.raw_host.decode().rstrip(".")
     port = target.port or (443 if target.scheme == "https" else 80)
-    exempt = re.split(r"[,\s]+", f"{_LOCAL},{settings.get('no', '')}".lower())
-    if not settings.get(name) or any(_covers(entry, host, port) for entry in exempt):
+    exempt = re.split(r"[,\s]+", f"{_LOCAL_HOSTS},{settings.get('no', '')}".lower())
+    if not settings.get(name) or any(_matches_no_proxy_entry(entry, host, port) for entry in exempt):
         return None
 
     parts = _PROXY.fullmatch(settings[name])
@@ -45,7 +45,7 @@ def find_proxy(url: str) -> str | None:
     return f"{scheme.lower() or 'http'}://{login}{proxy_host}:{proxy_port}".removesuffix(":")
 
 
-def _covers(entry: str, host: str, port: int) -> bool:
+def _matches_no_proxy_entry(entry: str, host: str, port: int) -> bool:
     """Returns whether an entry of NO_PROXY matches this host and port."""
     name = entry.rpartition("://")[2].rstrip("/")
     if with_port := _WITH_PORT.fullmatch(name):

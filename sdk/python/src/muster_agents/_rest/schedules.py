@@ -17,7 +17,7 @@ from .api import Api
 from .submissions import task_request
 
 
-def time_of(text: str) -> datetime:
+def parse_timestamp(text: str) -> datetime:
     # Python 3.10 cannot parse the suffix "Z".
     return datetime.fromisoformat(text.replace("Z", "+00:00"))
 
@@ -55,14 +55,14 @@ async def declare(api: Api, path: str, request: Object, user: str | None = None)
     return declared
 
 
-def _take_timing(given: Object) -> Object:
+def _take_timing(options: Object) -> Object:
     """Removes and returns the schedule's own options, so that only the options of its task remain."""
-    zone = given.pop("time_zone", None)
-    alias = given.pop("timezone", None)
+    zone = options.pop("time_zone", None)
+    alias = options.pop("timezone", None)
     if zone is not None and alias is not None:
         raise _invalid("`timezone` is an alias of `time_zone`: pass only one of them")
 
-    timing = {name: given.pop(name, None) for name in ("cron", "at", "if_busy")}
+    timing = {name: options.pop(name, None) for name in ("cron", "at", "if_busy")}
     timing["time_zone"] = zone_name(alias if zone is None else zone)
 
     if isinstance(at := timing["at"], datetime):
@@ -77,8 +77,8 @@ def _take_timing(given: Object) -> Object:
         raise _invalid("`at` must include a date: use `cron` for a daily time, or `after` for a delay")
 
     for name in ("every", "after", "latest", "late", "spread"):
-        duration = given.pop(name, None)
-        ms = given.pop(f"{name}_ms", None)
+        duration = options.pop(name, None)
+        ms = options.pop(f"{name}_ms", None)
         if duration is not None and ms is not None:
             raise _invalid(f"`{name}_ms` and `{name}` set the same option: pass only one of them")
         if isinstance(ms, timedelta):
@@ -90,22 +90,21 @@ def _take_timing(given: Object) -> Object:
 def schedule_request(
     target: "str | Typed", input: Any, conversation: str | EllipsisType | None, options: Mapping[str, Any]
 ) -> Object:
-    """Builds the request for a schedule. `conversation` is `...` for the conversation of the calling
-    handler's task.
-    """
-    terms = dict(options)
-    request = _take_timing(terms)
+    """Builds the request for a schedule. `conversation` is `...` for the conversation of the calling handler's task."""
+    task_options = dict(options)
+    request = _take_timing(task_options)
     name, task_type = resolve(target)
-    form = encode_input(task_type, input) if task_type else to_json(input)
+    encoded = encode_input(task_type, input) if task_type else to_json(input)
     if conversation is not None:
-        form = as_scheduled_input(
-            form, is_typed=bool(task_type), has_options=terms.get("options") is not None
+        encoded = as_scheduled_input(
+            encoded, is_typed=bool(task_type), has_options=task_options.get("options") is not None
         )
 
-    task = task_request(name, form, terms, is_typed=bool(task_type) and conversation is None)
-    # The scheduled tasks must not share the random key, or belong to the trace of the code that declared
-    # them.
-    request["task"] = without_none(**{**task, "key": terms.get("key"), "metadata": terms.get("metadata")})
+    task = task_request(name, encoded, task_options, is_typed=bool(task_type) and conversation is None)
+    # The scheduled tasks must not share the random key, or belong to the trace of the code that declared them.
+    request["task"] = without_none(
+        **{**task, "key": task_options.get("key"), "metadata": task_options.get("metadata")}
+    )
     return request if conversation is ... else {**request, "conversation": conversation}
 
 

@@ -30,8 +30,7 @@ def read_env_file(path: Path) -> dict[str, str]:
     for match in filter(None, map(_ASSIGNMENT.match, decode_text(content).splitlines())):
         name = match[1]
         value = (match[2] or match[3] or match[4] or "").strip()
-        # A URL, a key or a port ends at white space. A name does not, and "5 min" must not be read as five
-        # seconds.
+        # A URL, a key or a port ends at white space. A name does not, and "5 min" must not be read as five seconds.
         saved[name] = value if name.endswith(("_NAME", "_SECONDS")) else re.split(r"""[\s"'#]""", value)[0]
     return saved
 
@@ -41,8 +40,8 @@ def setting(*names: str) -> str:
     return next(filter(None, (os.environ.get(name) or saved.get(name) for name in names)), "")
 
 
-def find_url(given: str | None) -> str:
-    url = (given or setting("MUSTER_URL") or "http://127.0.0.1:4000").strip(_BLANKS_AND_QUOTES)
+def find_url(argument: str | None) -> str:
+    url = (argument or setting("MUSTER_URL") or "http://127.0.0.1:4000").strip(_BLANKS_AND_QUOTES)
     if "://" not in url:
         url = f"{'http' if _LOOPBACK.match(url) else 'https'}://{url}"
     try:
@@ -54,39 +53,38 @@ def find_url(given: str | None) -> str:
     return str(parsed).rstrip("/").removesuffix("/api/v1")
 
 
-def find_signing_key(given: str | None) -> str:
-    if seed := given or setting("MUSTER_SIGNING_KEY"):
+def find_signing_key(argument: str | None) -> str:
+    if seed := argument or setting("MUSTER_SIGNING_KEY"):
         return seed.strip(_BLANKS_AND_QUOTES)
     advice = "Set MUSTER_SIGNING_KEY, or run `muster init` to create a key"
     raise MusterError(f"Negotiating needs a signing key. {advice}.", "no_signing_key")
 
 
-def _as_key(given: object, otherwise: str) -> str:
-    key = given.strip(_BLANKS_AND_QUOTES) if isinstance(given, str) else ""
+def _checked_key(value: object, error_message: str) -> str:
+    key = value.strip(_BLANKS_AND_QUOTES) if isinstance(value, str) else ""
     if not re.fullmatch("[!-~]+", key):
-        raise Unauthorized(otherwise, "unauthenticated")
+        raise Unauthorized(error_message, "unauthenticated")
     return key
 
 
-class Key:
+class KeySource:
     """An API key, or a function that returns one."""
 
-    def __init__(self, given: str | KeyFunction | None, *names: str) -> None:
-        self.function = given if callable(given) else None
+    def __init__(self, key_or_function: str | KeyFunction | None, *names: str) -> None:
+        self.function = key_or_function if callable(key_or_function) else None
         self.latest = ""
         # Text that is appended to the server's reason for rejecting the key.
         self.advice = ""
         if self.function is None:
             missing = f"Set {names[0]} to an agent key, or run `muster dev` in this folder to create one."
-            self.latest = _as_key(given or setting(*names), missing)
+            self.latest = _checked_key(key_or_function or setting(*names), missing)
             is_token = "." in self.latest
             self.advice = "" if is_token else f": set {names[0]} to the key of an agent on that server"
 
     async def current(self) -> str:
         if self.function is not None:
-            # The function runs in a thread, because it may block, or use a blocking client that needs this
-            # same loop.
-            given = await asyncio.to_thread(self.function)
-            key = await given if inspect.isawaitable(given) else given
-            self.latest = _as_key(key, "The `key` function did not return a key or token.")
+            # The function runs in a thread, because it may block, or use a blocking client that needs this same loop.
+            result = await asyncio.to_thread(self.function)
+            key = await result if inspect.isawaitable(result) else result
+            self.latest = _checked_key(key, "The `key` function did not return a key or token.")
         return self.latest

@@ -8,8 +8,8 @@ from typing import Any, cast
 from .._shared.documents import TaskRequest
 from .._shared.encoding import to_json
 from .._shared.errors import InvalidRequest
-from .._shared.file_values import Files, part_of
-from .._shared.options import warn_of_unknown
+from .._shared.file_values import Files, to_file_part
+from .._shared.options import warn_of_unknown_options
 from .._shared.tracing import with_trace
 from .._shared.values import Object, milliseconds
 from .._typed.inputs import as_message, as_task_input
@@ -35,53 +35,53 @@ def _submission(target: str | None, fields: Object) -> TaskRequest:
     return cast(TaskRequest, body)
 
 
-def _message_with(message: Any, files: Files) -> Object:
+def _message_with_files(message: Any, files: Files) -> Object:
     if not isinstance(message, dict):
         message = {"parts": [{"type": "text", "text": message}] if message else []}
     if not isinstance(message.get("parts"), list):
         raise InvalidRequest(
             "to attach files, the message must be a string or have a `parts` list", "invalid_payload"
         )
-    return {**message, "parts": [*message["parts"], *map(part_of, files)]}
+    return {**message, "parts": [*message["parts"], *map(to_file_part, files)]}
 
 
-def _input_with(input: Any, files: Files) -> Object:
+def _input_with_files(input: Any, files: Files) -> Object:
     if input is not None and (not isinstance(input, dict) or "files" in input):
         raise InvalidRequest(
             'to attach files, the input must be a string, or a dict that has no "files" key',
             "invalid_payload",
         )
-    return {**(input or {}), "files": [{**file, **part_of(file)} for file in files]}
+    return {**(input or {}), "files": [{**file, **to_file_part(file)} for file in files]}
 
 
-def task_request(target: str, input: Any, given: Mapping[str, Any], *, is_typed: bool) -> TaskRequest:
-    warn_of_unknown("task", given)
-    fields = dict(given)
+def task_request(target: str, input: Any, task_options: Mapping[str, Any], *, is_typed: bool) -> TaskRequest:
+    warn_of_unknown_options("task", task_options)
+    fields = dict(task_options)
     files = fields.pop("files", None)
     if is_typed and files:
-        input = {"message": _message_with(as_message(input), files)}
+        input = {"message": _message_with_files(as_message(input), files)}
     elif is_typed:
         input = as_task_input(input, fields.get("options") is not None)
     elif isinstance(input, str):
         input = {"text": input}
 
     if files and not is_typed:
-        input = _input_with(input, files)
+        input = _input_with_files(input, files)
     if (options := fields.pop("options", None)) is not None:
         input = {**(input or {}), "options": options}
     return _submission(target, {**fields, "input": input})
 
 
 def turn_request(
-    field: str, message: Any, target: "str | Typed | None", given: Mapping[str, Any]
+    field: str, message: Any, target: "str | Typed | None", options: Mapping[str, Any]
 ) -> TaskRequest:
     """Builds the request for a turn. `field` is "message" or "instruction"."""
-    warn_of_unknown("turn", given)
+    warn_of_unknown_options("turn", options)
     name, task_type = (None, None) if target is None else resolve(target)
     if task_type:
         message = as_message(encode_input(task_type, message))
     elif isinstance(message, dict) and message.keys() == {"text"}:
         message = message["text"]
-    if files := given.get("files"):
-        message = _message_with(message, files)
-    return _submission(name, {**given, "files": None, field: message})
+    if files := options.get("files"):
+        message = _message_with_files(message, files)
+    return _submission(name, {**options, "files": None, field: message})

@@ -12,7 +12,7 @@ from .._shared.values import digest, without_none
 from .._typed.task_type import TaskType, Typed, resolve
 from .api import Api, path_of
 
-ID = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}", re.IGNORECASE)
+UUID_PATTERN = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}", re.IGNORECASE)
 _DID = re.compile(r"did:[^:]+:.+")
 
 
@@ -29,7 +29,7 @@ class Callee(NamedTuple):
 
 
 def is_agent(name: str) -> bool:
-    return bool(ID.fullmatch(name) or _DID.fullmatch(name))
+    return bool(UUID_PATTERN.fullmatch(name) or _DID.fullmatch(name))
 
 
 def _invalid(message: str, field: str) -> InvalidRequest:
@@ -42,14 +42,13 @@ def callee_of(target: "Target | Typed", options: Mapping[str, Any], *, may_strea
     if options.get("stream") and not may_stream:
         raise _invalid("only task.call() accepts the `stream` option", "stream")
 
-    asked = without_none(capability=options.get("capability"), agreement_id=options.get("agreement_id"))
+    selectors = without_none(capability=options.get("capability"), agreement_id=options.get("agreement_id"))
     if isinstance(target, Deal | Mapping):
-        # A deal becomes a dict when it is another task's input or output. TypeScript writes its keys in camel
-        # case.
+        # A deal becomes a dict when it is another task's input or output. TypeScript writes its keys in camel case.
         fields: Mapping[str, Any] = asdict(target) if isinstance(target, Deal) else target
         provider = fields.get("provider_agent_id") or fields.get("providerAgentId")
         agreement = fields.get("agreement_id") or fields.get("agreementId")
-        if agreement and str(asked.get("agreement_id", agreement)).lower() != str(agreement).lower():
+        if agreement and str(selectors.get("agreement_id", agreement)).lower() != str(agreement).lower():
             raise _invalid(
                 "`agreement_id` differs from the id in the deal: omit `agreement_id` when the target is a "
                 "deal",
@@ -57,14 +56,13 @@ def callee_of(target: "Target | Typed", options: Mapping[str, Any], *, may_strea
             )
         name = agent_name(provider or fields)
         task_type = None
-        asked = without_none(capability=fields.get("capability"), agreement_id=agreement) | asked
+        selectors = without_none(capability=fields.get("capability"), agreement_id=agreement) | selectors
     else:
         name, task_type = resolve(target)
         if not _DID.fullmatch(str(name)):
-            # Released libraries identify these targets by name alone, and this release must find the same
-            # records.
-            return Callee(name, task_type, options, name, digest(asked) if is_agent(str(name)) else None)
-    return Callee(name, task_type, {**options, **asked}, f"{name}:{digest(asked)}")
+            # Released libraries identify these targets by name alone, and this release must find the same records.
+            return Callee(name, task_type, options, name, digest(selectors) if is_agent(str(name)) else None)
+    return Callee(name, task_type, {**options, **selectors}, f"{name}:{digest(selectors)}")
 
 
 def agent_name(agent: AgentTarget | Mapping[str, Any]) -> str:
@@ -78,9 +76,7 @@ def agent_name(agent: AgentTarget | Mapping[str, Any]) -> str:
 
 
 async def agent_id(api: Api, name: str) -> str:
-    """Resolves a DID to an agent id. Callers do this only when they send a request, so a replay never depends
-    on it.
-    """
+    """Resolves a DID to an agent id. Callers do this only when they send a request, so a replay never depends on it."""
     if not _DID.fullmatch(name):
         return name
     try:

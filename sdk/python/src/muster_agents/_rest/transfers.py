@@ -12,11 +12,11 @@ from typing import cast
 from .._messages.files import inline_bytes
 from .._shared.documents import FileMetadata
 from .._shared.errors import InvalidRequest
-from .._shared.file_values import FileLike, StoredFile, id_of, url_of
+from .._shared.file_values import FileLike, StoredFile, file_url_of, stored_file_id
 from .._shared.media_types import media_type_of
 from .._shared.values import Duration, milliseconds, without_none
 from .api import Api, path_of
-from .uploads import FileData, name_of, opened
+from .uploads import FileData, open_content, upload_name
 
 Destination = str | os.PathLike[str]
 """A path on disk."""
@@ -29,7 +29,7 @@ class Transfers:
 
     async def upload(self, data: FileData, name: str | None, media_type: str | None) -> StoredFile:
         # The round trip replaces unpaired surrogates, which cannot be encoded as UTF-8.
-        name = name_of(data, name).encode("utf-16", "surrogatepass").decode("utf-16", "replace")
+        name = upload_name(data, name).encode("utf-16", "surrogatepass").decode("utf-16", "replace")
         media_type = media_type or media_type_of(name)
         if not (media_type.isascii() and media_type.isprintable()):
             raise InvalidRequest(
@@ -37,7 +37,7 @@ class Transfers:
                 "invalid_payload",
             )
 
-        async with opened(data) as content:
+        async with open_content(data) as content:
             file = await self.api.upload(
                 "/api/v1/files", content, media_type.strip(), name=name, task_id=self.task_id
             )
@@ -62,27 +62,29 @@ class Transfers:
         return b"".join([piece async for piece in self.read_stream(file)])
 
     async def read_stream(self, file: FileLike) -> AsyncGenerator[bytes, None]:
-        if url_of(file)[:5].lower() == "data:":
-            yield inline_bytes(url_of(file))
+        if file_url_of(file)[:5].lower() == "data:":
+            yield inline_bytes(file_url_of(file))
             return
         async with aclosing(self._pieces(await self.metadata(_stored_id(file)))) as pieces:
             async for piece in pieces:
                 yield piece
 
     async def download(self, file: FileLike, path: Destination) -> None:
-        unfinished = Path(path).with_name(f".muster-{uuid.uuid4().hex}")
+        temporary_path = Path(path).with_name(f".muster-{uuid.uuid4().hex}")
         try:
-            with await asyncio.to_thread(lambda: unfinished.open("xb")) as written:
+            with await asyncio.to_thread(lambda: temporary_path.open("xb")) as output:
                 async with aclosing(self.read_stream(file)) as pieces:
                     async for piece in pieces:
-                        await asyncio.to_thread(written.write, piece)
-            os.replace(unfinished, path)
+                        await asyncio.to_thread(output.write, piece)
+            os.replace(temporary_path, path)
         finally:
-            unfinished.unlink(missing_ok=True)
+            temporary_path.unlink(missing_ok=True)
 
     async def url(self, file: FileLike, expires_in: Duration | None = None) -> str:
-        if not id_of(file) and url_of(file)[:8].lower().startswith(("data:", "http://", "https://")):
-            return url_of(file)
+        if not stored_file_id(file) and file_url_of(file)[:8].lower().startswith(
+            ("data:", "http://", "https://")
+        ):
+            return file_url_of(file)
         body = without_none(expires_in_ms=None if expires_in is None else milliseconds(expires_in))
         path = f"{path_of('files', _stored_id(file))}/url"
         return str((await self.api.request("POST", path, body, task_id=self.task_id))["url"])
@@ -92,8 +94,8 @@ class Transfers:
 
 
 def _stored_id(file: FileLike) -> str:
-    if id := id_of(file):
+    if id := stored_file_id(file):
         return id
     # A replay builds this text again, so rewording it could make a parked task diverge.
-    message = f"{url_of(file)[:200]!r} is no file that Muster stores, and Muster fetches no links"
+    message = f"{file_url_of(file)[:200]!r} is no file that Muster stores, and Muster fetches no links"
     raise InvalidRequest(message, "foreign_file")

@@ -33,28 +33,28 @@ _PIECE_BYTES = 256 * 1024
 
 
 @dataclass
-class Content:
+class UploadContent:
     file: IO[bytes]
     size: int
 
     async def pieces(self) -> AsyncGenerator[bytes, None]:
         """Yields the content in chunks, starting from the first byte on every call."""
         self.file.seek(0)
-        left = self.size
-        while left:
-            piece = await asyncio.to_thread(self.file.read, min(left, _PIECE_BYTES))
+        remaining = self.size
+        while remaining:
+            piece = await asyncio.to_thread(self.file.read, min(remaining, _PIECE_BYTES))
             if not piece:
                 raise InvalidRequest(
                     "the file became smaller during the upload: finish writing the file before you upload it",
                     "unreadable_file",
                 )
-            left -= len(piece)
+            remaining -= len(piece)
             yield piece
 
 
-def name_of(data: FileData, given: str | None) -> str:
-    if given:
-        return given
+def upload_name(data: FileData, name: str | None) -> str:
+    if name:
+        return name
     if isinstance(data, str):
         raise TypeError(
             "the file needs a name. To upload this string as the file's content, pass `name`. To upload a "
@@ -65,26 +65,26 @@ def name_of(data: FileData, given: str | None) -> str:
 
 
 @asynccontextmanager
-async def opened(data: FileData) -> AsyncIterator[Content]:
+async def open_content(data: FileData) -> AsyncIterator[UploadContent]:
     """Opens the data for upload. A stream is first copied to a temporary file."""
     with ExitStack() as files:
         if isinstance(data, str):
             data = data.encode()
         if isinstance(data, bytes | bytearray | memoryview):
             content = bytes(data)
-            yield Content(io.BytesIO(content), len(content))
+            yield UploadContent(io.BytesIO(content), len(content))
             return
         if isinstance(data, os.PathLike):
             file = files.enter_context(await in_thread(functools.partial(io.FileIO, data)))
             data = file
-            found = os.fstat(file.fileno())
+            file_status = os.fstat(file.fileno())
             # A pipe has no size, and a file in /proc reports 0, so both are copied like streams.
-            if stat.S_ISREG(found.st_mode) and found.st_size:
-                yield Content(file, found.st_size)
+            if stat.S_ISREG(file_status.st_mode) and file_status.st_size:
+                yield UploadContent(file, file_status.st_size)
                 return
         spool = files.enter_context(tempfile.TemporaryFile())
         await _copy(data, spool)
-        yield Content(spool, spool.tell())
+        yield UploadContent(spool, spool.tell())
 
 
 async def _copy(stream: Any, spool: IO[bytes]) -> None:

@@ -25,5 +25,5 @@ def micros_of(amount: object, what: str = "an amount", error: type[Exception] = 
 
 def format_amount(micros: int) -> str:
     """Formats millionths as a decimal string, in the same way as the server."""
-    whole, fraction = divmod(micros, _MICROS_PER_UNIT)
-    return f"{whole}.{fraction:06}".rstrip("0") if fraction else str(whole)
+    units, fraction = divmod(micros, _MICROS_PER_UNIT)
+    return f"{units}.{fraction:06}".rstrip("0") if fraction else str(units)

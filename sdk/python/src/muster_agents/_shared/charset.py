@@ -1,17 +1,18 @@
-"""Decodes text. It tries the byte order mark, then the declared charset, then UTF-8, and finally
-Windows-1252.
-"""
+"""Decodes text. It tries the byte order mark, then the declared charset, then UTF-8, and finally Windows-1252."""
 
 import codecs
 import re
 from contextlib import suppress
 from encodings.aliases import aliases
 
-_MARKS = {codecs.BOM_UTF8: "utf_8_sig", codecs.BOM_UTF16_LE: "utf_16", codecs.BOM_UTF16_BE: "utf_16"}
+_BYTE_ORDER_MARKS = {
+    codecs.BOM_UTF8: "utf_8_sig",
+    codecs.BOM_UTF16_LE: "utf_16",
+    codecs.BOM_UTF16_BE: "utf_16",
+}
 _CHARSET = re.compile(r""";\s*charset\s*=\s*["']?([\w.:-]+)""")
-# Browsers and the other Muster libraries treat these labels as the larger encodings that Windows means by
-# them.
-_WEB_MEANINGS = {
+# Browsers and the other Muster libraries treat these labels as the larger encodings that Windows means by them.
+_WEB_ALIASES = {
     "latin_1": "cp1252",
     "iso8859_1": "cp1252",
     "iso8859_9": "cp1254",
@@ -36,15 +37,15 @@ _WEB_ENCODING = re.compile(
 _WINDOWS_1252 = {byte: bytes([byte]).decode("cp1252", "ignore") or chr(byte) for byte in range(256)}
 
 
-def _encoding_of(content: bytes, media_type: str) -> str:
-    for mark, encoding in _MARKS.items():
+def _detect_encoding(content: bytes, media_type: str) -> str:
+    for mark, encoding in _BYTE_ORDER_MARKS.items():
         if content.startswith(mark):
             return encoding
 
     match = _CHARSET.search(media_type.lower())
     label = match[1].replace("-", "_") if match else ""
     name = aliases.get(label, label)
-    declared = _WEB_MEANINGS.get(name, name)
+    declared = _WEB_ALIASES.get(name, name)
     if declared == "cp1252":
         return declared
 
@@ -57,11 +58,9 @@ def _encoding_of(content: bytes, media_type: str) -> str:
 
 
 def decode_text(content: bytes, media_type: str = "", bytes_max: int | None = None) -> str:
-    """Decodes the first `bytes_max` bytes. All bytes decide the encoding, because the prefix may split a
-    character.
-    """
-    encoding = _encoding_of(content, media_type)
-    wanted = content[:bytes_max]
+    """Decodes the first `bytes_max` bytes. All bytes decide the encoding, because the prefix may split a character."""
+    encoding = _detect_encoding(content, media_type)
+    prefix = content[:bytes_max]
     if encoding == "cp1252":
-        return wanted.decode("latin_1").translate(_WINDOWS_1252)
-    return wanted.decode(encoding, "replace")
+        return prefix.decode("latin_1").translate(_WINDOWS_1252)
+    return prefix.decode(encoding, "replace")

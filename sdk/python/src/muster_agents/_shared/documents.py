@@ -186,7 +186,7 @@ class UsageReport(TypedDict, total=False):
     acquire: bool
 
 
-class UsageAnswer(TypedDict):
+class UsageResponse(TypedDict):
     wait_ms: int
     is_spent: bool
 

@@ -15,13 +15,12 @@ from .errors import Fatal
 
 T = TypeVar("T")
 
-# By default, the server accepts JSON that is nested 64 levels deep. A request adds up to five levels around a
-# value.
+# By default, the server accepts JSON that is nested 64 levels deep. A request adds up to five levels around a value.
 _LEVELS_MAX = 59
 _SURROGATE = re.compile(r"[\ud800-\udfff]")
 
 SCALARS = (date, time, timedelta, Decimal, UUID, PurePath)
-_KEPT = (
+_STORABLE_TYPES = (
     type(None),
     str,
     int,
@@ -43,11 +42,11 @@ def is_model(cls: type) -> bool:
     return hasattr(cls, "model_dump")
 
 
-def can_keep(cls: type) -> bool:
-    return issubclass(cls, _KEPT) or is_model(cls) or dataclasses.is_dataclass(cls)
+def is_storable(cls: type) -> bool:
+    return issubclass(cls, _STORABLE_TYPES) or is_model(cls) or dataclasses.is_dataclass(cls)
 
 
-def plain_form(value: Any) -> Any:
+def to_plain_value(value: Any) -> Any:
     if is_model(type(value)):
         return value.model_dump(mode="json")
     if dataclasses.is_dataclass(type(value)):
@@ -72,12 +71,12 @@ def plain_form(value: Any) -> Any:
     raise TypeError(f"a {type(value).__name__} cannot be serialized as JSON")
 
 
-_PLAIN = json.JSONEncoder(allow_nan=False, default=plain_form)
+_PLAIN_ENCODER = json.JSONEncoder(allow_nan=False, default=to_plain_value)
 
 
 def to_json(value: Any) -> Any:
     """Returns the value as another program would receive it from the server."""
-    return json.loads(_PLAIN.encode(value))
+    return json.loads(_PLAIN_ENCODER.encode(value))
 
 
 def checked_json(what: str, value: Any) -> Any:
@@ -89,24 +88,20 @@ def checked_json(what: str, value: Any) -> Any:
 
 
 def checked_depth(what: str, value: T) -> T:
-    """Checks the nesting of JSON that is sent later or in a batch, where the server's error would miss the
-    handler.
-    """
+    """Checks the nesting of JSON that is sent later or in a batch, where the server's error would miss the handler."""
     level: list[Any] = [value]
     for _ in range(_LEVELS_MAX + 1):
-        outer = [item for item in level if isinstance(item, dict | list)]
-        if not outer:
+        containers = [item for item in level if isinstance(item, dict | list)]
+        if not containers:
             return value
         level = []
-        for item in outer:
+        for item in containers:
             level += item.values() if isinstance(item, dict) else item
     raise Fatal(f"{what} must not nest deeper than {_LEVELS_MAX} levels")
 
 
 def checked_name(name: str) -> str:
-    """Rejects an invalid name early. The server would only reject it when storing it, which would fail the
-    task.
-    """
+    """Rejects an invalid name early. The server would only reject it when storing it, which would fail the task."""
     if _SURROGATE.search(name):
         raise Fatal(f"the name {name!r} is not valid Unicode, because it has an unpaired surrogate")
     return name

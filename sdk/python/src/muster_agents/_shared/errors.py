@@ -99,9 +99,7 @@ class TimedOut(TimeoutError):
 
 
 class ReplayDiverged(Fatal):
-    """A replay cannot safely match an operation to its record. The task fails even if the handler catches
-    this.
-    """
+    """A replay cannot safely match an operation to its record. The task fails even if the handler catches this."""
 
 
 class NoDeal(Fatal):
@@ -112,19 +110,15 @@ class NoDeal(Fatal):
 
 
 class ChildFailed(TaskFailed, Fatal):
-    """A child task failed. Unless it is caught, the parent fails too, because another try would find the same
-    child.
-    """
+    """A child task failed. Unless it is caught, the parent fails too, because another try would find the same child."""
 
 
 class TypeMismatch(TaskFailed, Fatal):
     """An input or output does not match its declared type. `details` names the `field`."""
 
 
-def failure_of_exit(error: SystemExit) -> RuntimeError:
-    """Returns an ordinary exception to raise instead of `SystemExit`, which would end the event loop and all
-    tasks.
-    """
+def error_for_system_exit(error: SystemExit) -> RuntimeError:
+    """Returns an ordinary exception to raise instead of `SystemExit`, which would end the event loop and all tasks."""
     return RuntimeError(
         f"the code called sys.exit() or raised SystemExit({printable(error)}): return a value or raise an "
         "ordinary exception instead"
@@ -132,12 +126,12 @@ def failure_of_exit(error: SystemExit) -> RuntimeError:
 
 
 def make_fatal(error: Exception) -> None:
-    """Makes an existing error also a `Fatal`, so the task gets no further try. It can still be caught by its
-    class.
-    """
-    own = type(error)
+    """Makes an existing error also a `Fatal`, so the task gets no further try. It can still be caught by its class."""
+    original_class = type(error)
     if not isinstance(error, Fatal):
-        error.__class__ = type(own.__name__, (own, Fatal), {"__module__": own.__module__})
+        error.__class__ = type(
+            original_class.__name__, (original_class, Fatal), {"__module__": original_class.__module__}
+        )
 
 
 @contextmanager
@@ -162,16 +156,16 @@ def printable(value: object) -> str:
         return f"<unprintable {type(value).__name__}>"
 
 
-def describe(error: BaseException, step: str | None = None) -> TaskError:
+def describe_error(error: BaseException, step: str | None = None) -> TaskError:
     """Converts an exception into the error document that the server stores."""
     name = "replay_diverged" if isinstance(error, ReplayDiverged) else type(error).__name__
     if isinstance(error, MusterError) and not isinstance(error, TaskFailed):
         step = step or error.details.get("step")
     trace = "".join(traceback.format_exception(error))[-_ERROR_CHARS_MAX:]
     field = error.details["field"] if isinstance(error, TypeMismatch) else None
-    given = error.user_message if isinstance(error, Fatal) else None
+    raw_user_message = error.user_message if isinstance(error, Fatal) else None
     # Any other object might not be serializable, and its text was not written for an end user.
-    user_message = given if isinstance(given, str) else None
+    user_message = raw_user_message if isinstance(raw_user_message, str) else None
     return {
         "type": error.code if isinstance(error, MusterError) else name,
         "message": printable(error)[:_ERROR_CHARS_MAX] or name,

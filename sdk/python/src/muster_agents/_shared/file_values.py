@@ -1,6 +1,4 @@
-"""The JSON representation of files: references to stored files, and files in messages and inputs. It does no
-I/O.
-"""
+"""The JSON representation of files: references to stored files, and files in messages and inputs. It does no I/O."""
 
 import re
 from collections.abc import Mapping, Sequence
@@ -17,7 +15,7 @@ except ImportError:
 _UUID = r"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}"
 _REFERENCE = re.compile(f"muster:file:({_UUID})")
 _ID = re.compile(f"({_UUID})")
-_SIGNED = re.compile(
+_SIGNED_URL = re.compile(
     rf'https?://[^\s"?]{{1,512}}?/api/v1/files/({_UUID})/content\?expires=[\w.:%-]+&signature=[\w%=-]+',
     re.ASCII,
 )
@@ -59,45 +57,41 @@ def reference_to(id: str) -> str:
 
 
 def referenced_id(url: object) -> str | None:
-    found = _REFERENCE.fullmatch(url) if isinstance(url, str) else None
-    return found[1] if found else None
+    match = _REFERENCE.fullmatch(url) if isinstance(url, str) else None
+    return match[1] if match else None
 
 
-def url_of(file: FileLike) -> str:
+def file_url_of(file: FileLike) -> str:
     url = file.get("url") if isinstance(file, Mapping) else file
     if not isinstance(url, str):
         raise TypeError('a file must be a URL string, or a dict with a "url" key')
     return url
 
 
-def id_of(file: FileLike) -> str | None:
+def stored_file_id(file: FileLike) -> str | None:
     """Returns the id of a stored file, or None if Muster does not store the file."""
-    url = url_of(file)
-    named = file if isinstance(file, str) else str(file.get("file_id"))
-    found = _REFERENCE.fullmatch(url) or _ID.fullmatch(named) or _SIGNED.fullmatch(url)
-    return found[1] if found else None
+    url = file_url_of(file)
+    possible_id = file if isinstance(file, str) else str(file.get("file_id"))
+    match = _REFERENCE.fullmatch(url) or _ID.fullmatch(possible_id) or _SIGNED_URL.fullmatch(url)
+    return match[1] if match else None
 
 
 def without_signatures(text: str) -> str:
     """Replaces signed download URLs, which differ in each replay, with references to their files."""
-    return _SIGNED.sub(reference_to(r"\1"), text) if "?expires=" in text else text
+    return _SIGNED_URL.sub(reference_to(r"\1"), text) if "?expires=" in text else text
 
 
 def identity_of(input: Any, files: Files | None) -> Any:
-    """Returns the value by which a replay recognises a child. Children with the same text may differ in their
-    files.
-    """
-    return [input, [url_of(file) for file in files]] if files else input
+    """Returns the value by which a replay recognises a child. Children with the same text may differ in their files."""
+    return [input, [file_url_of(file) for file in files]] if files else input
 
 
-def part_of(file: Mapping[str, Any]) -> dict[str, Any]:
-    """Converts a file into a stream part. The file's `id` is dropped, because parts with the same `id` are
-    merged.
-    """
+def to_file_part(file: Mapping[str, Any]) -> dict[str, Any]:
+    """Converts a file into a stream part. The file's `id` is dropped, because parts with the same `id` are merged."""
     if not isinstance(file, Mapping):
         raise TypeError("`files` must be a list of file dicts, such as the results of upload()")
     fields = {name: value for name, value in file.items() if name != "id"}
-    return {"media_type": UNKNOWN_TYPE, **fields, "type": "file", "url": url_of(file)}
+    return {"media_type": UNKNOWN_TYPE, **fields, "type": "file", "url": file_url_of(file)}
 
 
 def files_of(input: Any) -> list[TaskFile]:
@@ -127,7 +121,7 @@ def _files_in(value: Any) -> list[TaskFile]:
         "name": name if isinstance(name, str) else "",
         "media_type": media_type if isinstance(media_type, str) else UNKNOWN_TYPE,
     }
-    if id := id_of(value):
+    if id := stored_file_id(value):
         file["id"] = id
         file["url"] = reference_to(id)
 

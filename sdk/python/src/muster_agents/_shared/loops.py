@@ -51,7 +51,7 @@ def _keep_running_loop_per_greenlet(_hub: object) -> None:
         origin, target = greenlets
         origin.muster_running_loop = asyncio._get_running_loop()
         asyncio._set_running_loop(getattr(target, "muster_running_loop", None))
-        if earlier:
-            earlier(event, greenlets)
+        if previous_tracer:
+            previous_tracer(event, greenlets)
 
-    earlier: Any = sys.modules["greenlet"].settrace(on_switch)
+    previous_tracer: Any = sys.modules["greenlet"].settrace(on_switch)

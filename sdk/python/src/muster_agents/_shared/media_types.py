@@ -1,9 +1,7 @@
-"""Maps file extensions to media types. All three libraries have this table, so the result never depends on
-the OS.
-"""
+"""Maps file extensions to media types. All three libraries have this table, so the result never depends on the OS."""
 
 UNKNOWN_TYPE = "application/octet-stream"
-_BY_ENDING = {
+_BY_EXTENSION = {
     "csv": "text/csv",
     "doc": "application/msword",
     "docx": "application/vnd.openxmlformats-officedocument.wordprocessingml.document",
@@ -42,5 +40,5 @@ _BY_ENDING = {
 
 
 def media_type_of(name: str) -> str:
-    _, dot, ending = name.rpartition(".")
-    return _BY_ENDING.get(ending.lower(), UNKNOWN_TYPE) if dot else UNKNOWN_TYPE
+    _, dot, extension = name.rpartition(".")
+    return _BY_EXTENSION.get(extension.lower(), UNKNOWN_TYPE) if dot else UNKNOWN_TYPE

@@ -38,8 +38,8 @@ class Notifier:
 
     async def until(self, condition: Callable[[], object], seconds: float | None = None) -> None:
         """Waits until the condition holds after a notification, or until the timeout expires."""
-        end = None if seconds is None else time.monotonic() + seconds
+        deadline = None if seconds is None else time.monotonic() + seconds
         while not condition():
-            remaining = None if end is None else end - time.monotonic()
+            remaining = None if deadline is None else deadline - time.monotonic()
             if not await self.wait(remaining):
                 return

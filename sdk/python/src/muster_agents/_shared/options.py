@@ -224,21 +224,20 @@ class ScheduleOptions(_Common, total=False):
     spread_ms: int | None
 
 
-_NAMES = {"task": TaskOptions.__optional_keys__, "turn": TurnOptions.__optional_keys__}
-# The ordinary parameters of the methods that take these options. A misspelled option may have meant one of
-# them.
+_OPTION_NAMES = {"task": TaskOptions.__optional_keys__, "turn": TurnOptions.__optional_keys__}
+# The ordinary parameters of the methods that take these options. A misspelled option may have meant one of them.
 _PARAMETERS = ("answers", "conversation", "id", "input", "limit", "target", "user")
 
 
-def warn_of_unknown(kind: str, names: Iterable[str]) -> None:
+def warn_of_unknown_options(kind: str, names: Iterable[str]) -> None:
     """Warns of unknown options, which a newer server may support. `kind` is "task" or "turn"."""
     for name in names:
-        if name not in _NAMES[kind]:
+        if name not in _OPTION_NAMES[kind]:
             _warn_once(kind, name)
 
 
 @functools.cache
 def _warn_once(kind: str, name: str) -> None:
-    nearest = difflib.get_close_matches(name, {*_NAMES[kind], *_PARAMETERS} - {name}, n=1)
+    nearest = difflib.get_close_matches(name, {*_OPTION_NAMES[kind], *_PARAMETERS} - {name}, n=1)
     advice = f" Did you mean {nearest[0]!r}?" if nearest else ""
     logging.getLogger("muster_agents").warning("%r is not an option of a %s.%s", name, kind, advice)

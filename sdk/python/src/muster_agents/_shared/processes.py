@@ -14,7 +14,7 @@ _LAST_OUTPUT_SECONDS = 1
 _OUTPUT_BYTES_MAX = 16 * 1024 * 1024
 
 
-class _Output(asyncio.SubprocessProtocol):
+class _OutputCollector(asyncio.SubprocessProtocol):
     """Collects a bounded amount of output, so that one command cannot use up the worker's memory."""
 
     def __init__(self) -> None:
@@ -57,10 +57,9 @@ async def run_process(
     If the program prints more than 16 MiB, it is terminated and the call raises `OverflowError`.
     """
     arguments = [os.fspath(part) for part in command]
-    # A new session also hides the terminal's Ctrl-C from the program, so that a draining worker can let it
-    # finish.
+    # A new session also hides the terminal's Ctrl-C from the program, so that a draining worker can let it finish.
     process, output = await asyncio.get_running_loop().subprocess_exec(
-        _Output, *arguments, cwd=cwd, env=env, stdin=DEVNULL, start_new_session=True
+        _OutputCollector, *arguments, cwd=cwd, env=env, stdin=DEVNULL, start_new_session=True
     )
     output.closed.add_done_callback(lambda _: process.close())
 

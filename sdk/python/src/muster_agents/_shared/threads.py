@@ -10,7 +10,7 @@ from typing import TypeVar
 T = TypeVar("T")
 
 
-def run_into(result: futures.Future[T], function: Callable[[], T]) -> None:
+def run_into_future(result: futures.Future[T], function: Callable[[], T]) -> None:
     if result.set_running_or_notify_cancel():
         try:
             result.set_result(function())
@@ -30,7 +30,7 @@ async def in_thread(function: Callable[[], T], on_exit: Callable[[], None] = lam
     result: futures.Future[T] = futures.Future()
     result.add_done_callback(lambda _: on_exit())
     threading.Thread(
-        target=contextvars.copy_context().run, args=(run_into, result, function), daemon=True
+        target=contextvars.copy_context().run, args=(run_into_future, result, function), daemon=True
     ).start()
     return await asyncio.wrap_future(result)
 
@@ -57,9 +57,7 @@ def block_on(loop: asyncio.AbstractEventLoop, awaitable: Awaitable[T]) -> T:
 
 
 def iterate_on(loop: asyncio.AbstractEventLoop, items: AsyncGenerator[T, None]) -> Iterator[T]:
-    """Iterates an async generator from another thread. If the caller stops early, the loop closes the
-    generator.
-    """
+    """Iterates an async generator from another thread. If the caller stops early, the loop closes the generator."""
 
     async def next_item() -> T | None:
         return await anext(items, None)

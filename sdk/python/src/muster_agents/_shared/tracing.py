@@ -1,6 +1,4 @@
-"""Passes an OpenTelemetry trace from the caller to the handler in the task's metadata, if OpenTelemetry is
-installed.
-"""
+"""Passes an OpenTelemetry trace from the caller to the handler in the task's metadata, if that package is installed."""
 
 from contextlib import AbstractContextManager, nullcontext
 from typing import Any

@@ -56,7 +56,7 @@ def now_ms() -> int:
     return time.time_ns() // 1_000_000 + skipped_ms
 
 
-def ms_of(text: str) -> int:
+def timestamp_ms(text: str) -> int:
     """Converts one of the server's timestamps into Unix milliseconds."""
     # Python 3.10 cannot parse the suffix "Z".
     return round(datetime.fromisoformat(text.replace("Z", "+00:00")).timestamp() * 1000)

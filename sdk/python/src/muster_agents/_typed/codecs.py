@@ -1,6 +1,4 @@
-"""Converts the values of a declared type to and from JSON, with shapes.py if possible and otherwise with
-Pydantic.
-"""
+"""Converts the values of a declared type to and from JSON, with shapes.py if possible and otherwise with Pydantic."""
 
 import dataclasses
 import json
@@ -9,7 +7,7 @@ from typing import Any, Protocol
 
 from .._shared.encoding import is_model, to_json
 from .._shared.values import Object, encode
-from .shapes import FieldPath, Misfit, shape_of
+from .shapes import FieldPath, ShapeMismatch, shape_of
 
 
 class Codec(Protocol):
@@ -19,11 +17,9 @@ class Codec(Protocol):
         """Converts JSON into a value of the type, or raises `ShapeMismatch`."""
 
     def write(self, value: Any) -> Any:
-        """Converts a value into JSON, or raises `TypeError` or `ValueError`. Only `read` detects a wrong
-        type.
-        """
+        """Converts a value into JSON, or raises `TypeError` or `ValueError`. Only `read` detects a wrong type."""
 
-    def changed_field(self, value: Any, form: Any) -> str | None:
+    def changed_field(self, value: Any, encoded: Any) -> str | None:
         """Returns the name of a field whose value would change on the way through JSON, or None."""
 
 
@@ -41,18 +37,23 @@ def codec_of(annotation: Any, what: str) -> Codec:
         raise TypeError(f"{what} cannot be validated: {reason}") from None
 
 
-def check_classes(codec: Codec, value: Any, form: Any) -> None:
+def check_classes(codec: Codec, value: Any, encoded: Any) -> None:
     """Raises `ShapeMismatch` if a member of a union would be decoded from its JSON as a different member."""
     definitions = codec.schema.get("$defs", {})
     declared = {*definitions, *(definition.get("title") for definition in definitions.values())}
 
     def compare(sent: Any, read: Any, path: FieldPath) -> None:
-        own = type(sent).__name__
-        other = type(read).__name__
-        if own in declared and other in declared and own != other and not isinstance(sent, type(read)):
-            raise Misfit(
+        sent_class = type(sent).__name__
+        read_class = type(read).__name__
+        if (
+            sent_class in declared
+            and read_class in declared
+            and sent_class != read_class
+            and not isinstance(sent, type(read))
+        ):
+            raise ShapeMismatch(
                 path,
-                f"a value of the class {own} would be decoded as {other}, because the JSON fits both "
+                f"a value of the class {sent_class} would be decoded as {read_class}, because the JSON fits both "
                 "classes. Give both classes a Literal field, with a different value in each class",
             )
         read_items = _items_of(read)
@@ -61,8 +62,8 @@ def check_classes(codec: Codec, value: Any, form: Any) -> None:
 
     if len(definitions) > 1:
         try:
-            read = codec.read(form)
-        except Misfit:
+            read = codec.read(encoded)
+        except ShapeMismatch:
             return
         compare(value, read, ())
 
@@ -87,7 +88,7 @@ class _StandardCodec:
     def write(self, value: Any) -> Any:
         return to_json(value)
 
-    def changed_field(self, value: Any, form: Any) -> str | None:
+    def changed_field(self, value: Any, encoded: Any) -> str | None:
         return None
 
 
@@ -105,23 +106,23 @@ class _PydanticCodec:
             return self._adapter.validate_json(encode(value))
         except self._error as error:
             first = error.errors()[0]
-            raise Misfit(_path_in(value, first["loc"], first["type"] == "missing"), first["msg"]) from None
+            raise ShapeMismatch(
+                _path_in(value, first["loc"], first["type"] == "missing"), first["msg"]
+            ) from None
 
     def write(self, value: Any) -> Any:
-        form = to_json(self._dump(value, "json"))
+        encoded = to_json(self._dump(value, "json"))
         # A set of models cannot be dumped in Python mode, because dicts are not hashable.
         with suppress(TypeError):
-            _sort_sets(form, self._dump(value, "python"))
-        return form
+            _sort_sets(encoded, self._dump(value, "python"))
+        return encoded
 
-    def changed_field(self, value: Any, form: Any) -> str | None:
-        """Finds fields such as a `SecretStr`, which is written as asterisks, or one that a validator changes
-        again.
-        """
+    def changed_field(self, value: Any, encoded: Any) -> str | None:
+        """Finds fields such as a `SecretStr`, which is written as asterisks, or one that a validator changes again."""
         if is_model(type(value)):
-            with suppress(Misfit, TypeError):
+            with suppress(ShapeMismatch, TypeError):
                 sent = self._dump(value, "python")
-                read = self._dump(self.read(form), "python")
+                read = self._dump(self.read(encoded), "python")
                 if isinstance(sent, dict) and isinstance(read, dict):
                     return next((str(name) for name in sent if _differ(sent[name], read.get(name))), None)
         return None
@@ -138,9 +139,7 @@ def _differ(sent: Any, read: Any) -> bool:
 
 
 def _path_in(value: Any, location: FieldPath, is_missing: bool) -> FieldPath:
-    """Returns Pydantic's error location without the names of union members, which it mixes with the field
-    names.
-    """
+    """Returns Pydantic's error location without the names of union members, which it mixes with the field names."""
     path: list[str | int] = []
     for name in location[:-1] if is_missing else location:
         if isinstance(value, dict | list):
@@ -150,15 +149,13 @@ def _path_in(value: Any, location: FieldPath, is_missing: bool) -> FieldPath:
     return (*path, *location[-1:]) if is_missing else tuple(path)
 
 
-def _sort_sets(form: Any, value: Any) -> None:
-    """Sorts the lists that came from sets. A replay recognises a call by its input, and the order of a set
-    varies.
-    """
-    if isinstance(form, list) and isinstance(value, set | frozenset):
-        form.sort(key=json.dumps)
-    elif isinstance(form, list) and isinstance(value, list | tuple):
-        for pair in zip(form, value, strict=False):
+def _sort_sets(encoded: Any, value: Any) -> None:
+    """Sorts the lists that came from sets. A replay recognises a call by its input, and the order of a set varies."""
+    if isinstance(encoded, list) and isinstance(value, set | frozenset):
+        encoded.sort(key=json.dumps)
+    elif isinstance(encoded, list) and isinstance(value, list | tuple):
+        for pair in zip(encoded, value, strict=False):
             _sort_sets(*pair)
-    elif isinstance(form, dict) and isinstance(value, dict):
-        for pair in zip(form.values(), value.values(), strict=False):
+    elif isinstance(encoded, dict) and isinstance(value, dict):
+        for pair in zip(encoded.values(), value.values(), strict=False):
             _sort_sets(*pair)

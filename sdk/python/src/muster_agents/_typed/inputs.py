@@ -1,6 +1,4 @@
-"""Wraps a typed input for sending, and finds it in what a worker receives. All three libraries use these
-rules.
-"""
+"""Wraps a typed input for sending, and finds it in what a worker receives. All three libraries use these rules."""
 
 import json
 from collections.abc import Callable
@@ -9,7 +7,7 @@ from typing import Any
 
 from .._shared.errors import InvalidRequest
 from .._shared.values import Object
-from .shapes import Misfit
+from .shapes import ShapeMismatch
 
 
 def as_message(input: Any) -> Object:
@@ -17,10 +15,10 @@ def as_message(input: Any) -> Object:
 
 
 def as_task_input(input: Any, has_options: bool) -> Any:
-    """Returns the input, wrapped in a message if a worker would misread it or the options would mix with its
-    fields.
-    """
-    is_ambiguous = _is_message(input) or (_is_text(input) and _json_in(input["text"]) is not None)
+    """Returns the input, wrapped in a message if a worker would misread it or the options would mix with its fields."""
+    is_ambiguous = _is_message(input) or (
+        _is_text(input) and _parse_json_container(input["text"]) is not None
+    )
     return {"message": as_message(input)} if is_ambiguous or has_options else input
 
 
@@ -40,27 +38,27 @@ def as_scheduled_input(input: Any, *, is_typed: bool, has_options: bool) -> Any:
     return input
 
 
-def find_input(given: Any, read: Callable[[Any], Any]) -> Any:
+def find_input(task_input: Any, read: Callable[[Any], Any]) -> Any:
     """Decodes the typed input with `read`. In a turn, it is the first `data` part, or text that a person typed."""
-    is_message = _is_message(given)
+    is_message = _is_message(task_input)
     if is_message:
-        for part in given["message"]["parts"]:
+        for part in task_input["message"]["parts"]:
             if isinstance(part, dict) and part.get("type") == "data":
                 return read(part.get("data"))
 
-    if not is_message and not _is_text(given):
-        return read(given)
+    if not is_message and not _is_text(task_input):
+        return read(task_input)
 
-    text = given["text"] if isinstance(given.get("text"), str) else ""
-    as_field = {"text": text} if is_message else given
-    typed = _json_in(text)
+    text = task_input["text"] if isinstance(task_input.get("text"), str) else ""
+    as_field = {"text": text} if is_message else task_input
+    parsed = _parse_json_container(text)
 
     try:
-        return read(as_field if typed is None else typed)
-    except Misfit as misfit:
-        if typed is not None and misfit.field == "text" and "text" not in typed:
+        return read(as_field if parsed is None else parsed)
+    except ShapeMismatch as mismatch:
+        if parsed is not None and mismatch.field == "text" and "text" not in parsed:
             return read(as_field)
-        with suppress(Misfit):
+        with suppress(ShapeMismatch):
             return read(text)
         raise
 
@@ -80,7 +78,7 @@ def _is_text(input: Any) -> bool:
     )
 
 
-def _json_in(text: str) -> Any:
+def _parse_json_container(text: str) -> Any:
     """Parses the text if it is a JSON object or array, and otherwise returns None."""
     with suppress(ValueError, RecursionError):
         if isinstance(value := json.loads(text.lstrip("\ufeff")), dict | list):

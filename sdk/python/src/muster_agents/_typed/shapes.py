@@ -24,7 +24,7 @@ from .._shared.values import Object, encode
 FieldPath = tuple[str | int, ...]
 
 
-class Misfit(Exception):
+class ShapeMismatch(Exception):
     """A JSON value does not match its declared type."""
 
     def __init__(self, path: FieldPath, reason: str) -> None:
@@ -55,9 +55,9 @@ def _integer(number: float) -> int:
     return int(number)
 
 
-def _decimal(form: str | float) -> Decimal:
-    if not (number := Decimal(str(form))).is_finite():
-        raise ValueError(form)
+def _decimal(json_value: str | float) -> Decimal:
+    if not (number := Decimal(str(json_value))).is_finite():
+        raise ValueError(json_value)
     return number
 
 
@@ -98,65 +98,65 @@ _ARRAYS: dict[Any, Callable[[Any], Any]] = {
 
 def shape_of(annotation: Any) -> Shape:
     """Returns the shape of a type. Raises `TypeError` if the type cannot be fully validated."""
-    builder = _Builder()
+    builder = _ShapeBuilder()
     schema, read = builder.shape(annotation)
     definitions = {name: shape.schema for name, shape in builder.records.items()}
     if "$ref" in schema:
         # The root is inlined, because the MCP endpoint turns the root's fields into the arguments of a tool.
         name = schema["$ref"].rpartition("/")[2]
         is_recursive = encode(schema["$ref"]) in encode(definitions)
-        own = {key: item for key, item in schema.items() if key != "$ref"}
-        schema = (definitions[name] if is_recursive else definitions.pop(name)) | own
+        root_fields = {key: item for key, item in schema.items() if key != "$ref"}
+        schema = (definitions[name] if is_recursive else definitions.pop(name)) | root_fields
     return Shape({**schema, "$defs": definitions} if definitions else schema, read)
 
 
 def _expect(value: Any, cls: type, what: str, path: FieldPath) -> None:
     if not isinstance(value, cls):
-        raise Misfit(path, f"expected {what}")
+        raise ShapeMismatch(path, f"expected {what}")
 
 
 def _scalar(cls: type) -> Shape:
-    schema, forms, convert = _SCALARS[cls]
+    schema, json_classes, convert = _SCALARS[cls]
 
     def read(value: Any, path: FieldPath) -> Any:
-        if type(value) in forms:
+        if type(value) in json_classes:
             with suppress(ValueError, ArithmeticError):
                 return convert(value)
-        raise Misfit(path, f"expected {'null' if cls is type(None) else cls.__name__}")
+        raise ShapeMismatch(path, f"expected {'null' if cls is type(None) else cls.__name__}")
 
     return Shape(schema, read)
 
 
 def _choice(members: list[Any]) -> Shape:
-    forms = to_json(members)
+    json_values = to_json(members)
 
     def read(value: Any, path: FieldPath) -> Any:
-        for form, member in zip(forms, members, strict=True):
-            if value == form and isinstance(value, bool) == isinstance(form, bool):
+        for json_value, member in zip(json_values, members, strict=True):
+            if value == json_value and isinstance(value, bool) == isinstance(json_value, bool):
                 return member
-        raise Misfit(path, f"expected one of {encode(forms).decode()}")
+        raise ShapeMismatch(path, f"expected one of {encode(json_values).decode()}")
 
-    is_text = all(isinstance(form, str) for form in forms)
-    return Shape({"type": "string", "enum": forms} if is_text else {"enum": forms}, read)
+    is_text = all(isinstance(json_value, str) for json_value in json_values)
+    return Shape({"type": "string", "enum": json_values} if is_text else {"enum": json_values}, read)
 
 
 def _union(members: list[Shape]) -> Shape:
     def read(value: Any, path: FieldPath) -> Any:
-        fitting = []
-        misfits = []
+        matches = []
+        mismatches = []
         for member in members:
             try:
-                fitting.append(member.read(value, path))
-            except Misfit as misfit:
-                misfits.append(misfit)
+                matches.append(member.read(value, path))
+            except ShapeMismatch as mismatch:
+                mismatches.append(mismatch)
 
-        if len(fitting) > 1 and isinstance(value, dict):
+        if len(matches) > 1 and isinstance(value, dict):
             # A record ignores unknown fields, so a small record also accepts the JSON of a larger one.
-            return max(fitting, key=lambda record: len(value.keys() & to_json(record).keys()))
-        if fitting:
-            return next((item for item in fitting if type(item) is type(value)), fitting[0])
-        deepest = max(misfits, key=lambda misfit: len(misfit.path))
-        raise deepest if deepest.path != path else Misfit(path, ", or ".join(map(str, misfits)))
+            return max(matches, key=lambda record: len(value.keys() & to_json(record).keys()))
+        if matches:
+            return next((item for item in matches if type(item) is type(value)), matches[0])
+        deepest = max(mismatches, key=lambda mismatch: len(mismatch.path))
+        raise deepest if deepest.path != path else ShapeMismatch(path, ", or ".join(map(str, mismatches)))
 
     return Shape({"anyOf": [member.schema for member in members]}, read)
 
@@ -164,7 +164,9 @@ def _union(members: list[Shape]) -> Shape:
 def _array(make: Callable[[Any], Any], item: Shape) -> Shape:
     def read(value: Any, path: FieldPath) -> Any:
         _expect(value, list, "an array", path)
-        return _made(path, lambda: make([item.read(one, (*path, at)) for at, one in enumerate(value)]))
+        return _construct(
+            path, lambda: make([item.read(element, (*path, index)) for index, element in enumerate(value)])
+        )
 
     return Shape({"type": "array", "items": item.schema}, read)
 
@@ -175,8 +177,8 @@ def _tuple(items: list[Shape]) -> Shape:
     def read(value: Any, path: FieldPath) -> Any:
         if not isinstance(value, list) or len(value) != count:
             # A replay builds this text again, so rewording it could make a parked task diverge.
-            raise Misfit(path, f"expected an array of {count}")
-        return tuple(item.read(value[at], (*path, at)) for at, item in enumerate(items))
+            raise ShapeMismatch(path, f"expected an array of {count}")
+        return tuple(item.read(value[index], (*path, index)) for index, item in enumerate(items))
 
     schemas = [item.schema for item in items]
     return Shape({"type": "array", "prefixItems": schemas, "minItems": count, "maxItems": count}, read)
@@ -185,7 +187,7 @@ def _tuple(items: list[Shape]) -> Shape:
 def _mapping(item: Shape) -> Shape:
     def read(value: Any, path: FieldPath) -> Any:
         _expect(value, dict, "an object", path)
-        return {name: item.read(one, (*path, name)) for name, one in value.items()}
+        return {name: item.read(element, (*path, name)) for name, element in value.items()}
 
     return Shape({"type": "object", "additionalProperties": item.schema}, read)
 
@@ -193,10 +195,14 @@ def _mapping(item: Shape) -> Shape:
 def _record(cls: type, fields: dict[str, Shape], required: list[str]) -> Shape:
     def read(value: Any, path: FieldPath) -> Any:
         _expect(value, dict, "an object", path)
-        given = {name: one.read(value[name], (*path, name)) for name, one in fields.items() if name in value}
-        if missing := [name for name in required if name not in given]:
-            raise Misfit((*path, missing[0]), "it is missing")
-        return _made(path, lambda: cls(**given))
+        values = {
+            name: element.read(value[name], (*path, name))
+            for name, element in fields.items()
+            if name in value
+        }
+        if missing := [name for name in required if name not in values]:
+            raise ShapeMismatch((*path, missing[0]), "it is missing")
+        return _construct(path, lambda: cls(**values))
 
     properties = {name: field.schema for name, field in fields.items()}
     schema = {"type": "object", "title": cls.__name__, "properties": properties, "required": required}
@@ -206,23 +212,21 @@ def _record(cls: type, fields: dict[str, Shape], required: list[str]) -> Shape:
     return Shape(schema, read)
 
 
-def _made(path: FieldPath, make: Callable[[], Any]) -> Any:
-    """Calls a constructor. It can fail, because `__post_init__` may reject the fields and a set may reject
-    items.
-    """
+def _construct(path: FieldPath, make: Callable[[], Any]) -> Any:
+    """Calls a constructor. It can fail, because `__post_init__` may reject the fields and a set may reject items."""
     try:
         return make()
     except (ValueError, TypeError, AssertionError) as error:
-        raise Misfit(path, str(error) or type(error).__name__) from None
+        raise ShapeMismatch(path, str(error) or type(error).__name__) from None
 
 
-def _marker(annotation: Any) -> str:
+def _qualifier(annotation: Any) -> str:
     """Returns a TypedDict field's qualifier. It is found by name, because it may come from typing_extensions."""
     name = getattr(typing.get_origin(annotation), "_name", "")
     return name if name in ("Required", "NotRequired", "ReadOnly") else ""
 
 
-class _Builder:
+class _ShapeBuilder:
     def __init__(self) -> None:
         # The shapes of the dataclasses and typed dicts, by their names in `$defs`.
         self.records: dict[str, Shape] = {}
@@ -236,7 +240,7 @@ class _Builder:
         if origin is typing.Annotated and all(isinstance(note, str) for note in arguments[1:]):
             schema, read = self.shape(arguments[0])
             return Shape({**schema, "description": " ".join(arguments[1:])}, read)
-        if _marker(annotation):
+        if _qualifier(annotation):
             return self.shape(arguments[0])
         if isinstance(annotation, typing.NewType):
             return self.shape(annotation.__supertype__)
@@ -283,8 +287,8 @@ class _Builder:
         required = [
             name
             for name, hint in hints.items()
-            if _marker(hint) == "Required"
-            or (name in cls.__required_keys__ and _marker(hint) != "NotRequired")
+            if _qualifier(hint) == "Required"
+            or (name in cls.__required_keys__ and _qualifier(hint) != "NotRequired")
         ]
         return _record(cls, {name: self.shape(hint) for name, hint in hints.items()}, required)
 

@@ -12,7 +12,7 @@ from .._shared.errors import TypeMismatch
 from .._shared.values import Object
 from .codecs import check_classes, codec_of
 from .inputs import find_input
-from .shapes import Misfit
+from .shapes import ShapeMismatch
 
 if TYPE_CHECKING:
     from typing_extensions import TypeVar
@@ -75,13 +75,13 @@ Typed: TypeAlias = """(
 
 # The task types by handler and then by capability. They are not stored on the handler, because a bound method
 # cannot take attributes.
-_OF_HANDLERS: WeakKeyDictionary[object, dict[str, TaskType]] = WeakKeyDictionary()
+_TYPES_BY_HANDLER: WeakKeyDictionary[object, dict[str, TaskType]] = WeakKeyDictionary()
 
 
-def remember(handler: object, task_type: TaskType) -> None:
+def register_handler_type(handler: object, task_type: TaskType) -> None:
     # An unhashable object can still be a handler, but it cannot be used as a target.
     with suppress(TypeError):
-        _OF_HANDLERS.setdefault(handler, {})[task_type.capability] = task_type
+        _TYPES_BY_HANDLER.setdefault(handler, {})[task_type.capability] = task_type
 
 
 def resolve(target: str | Typed) -> tuple[str, TaskType | None]:
@@ -90,52 +90,56 @@ def resolve(target: str | Typed) -> tuple[str, TaskType | None]:
         return target.capability, target
     if not callable(target):
         return target, None
-    found = _OF_HANDLERS.get(inspect.unwrap(target, stop=_OF_HANDLERS.__contains__), {})
+    found = _TYPES_BY_HANDLER.get(inspect.unwrap(target, stop=_TYPES_BY_HANDLER.__contains__), {})
     if len(found) != 1:
-        fault = f"serves {' and '.join(found)}" if found else "is not a registered handler with a typed input"
+        problem = (
+            f"serves {' and '.join(found)}" if found else "is not a registered handler with a typed input"
+        )
         raise TypeError(
-            f"{getattr(target, '__name__', target)} {fault}: pass a capability name or a TaskType"
+            f"{getattr(target, '__name__', target)} {problem}: pass a capability name or a TaskType"
         )
     return next(iter(found.items()))
 
 
 def encode_input(task_type: TaskType, input: Any) -> Any:
-    """Converts an input to JSON. Only the worker validates it, because the worker's type is the one that
-    counts.
-    """
+    """Converts an input to JSON. Only the worker validates it, because the worker's type is the one that counts."""
     try:
-        form = task_type._input.write(input)
-        check_classes(task_type._input, input, form)
-    except (Misfit, TypeError, ValueError, RecursionError) as error:
-        raise _mismatch("input", error if isinstance(error, Misfit) else Misfit((), str(error))) from None
+        encoded = task_type._input.write(input)
+        check_classes(task_type._input, input, encoded)
+    except (ShapeMismatch, TypeError, ValueError, RecursionError) as error:
+        raise _type_mismatch_error(
+            "input", error if isinstance(error, ShapeMismatch) else ShapeMismatch((), str(error))
+        ) from None
 
-    if field := task_type._input.changed_field(input, form):
-        raise _mismatch(
+    if field := task_type._input.changed_field(input, encoded):
+        raise _type_mismatch_error(
             "input",
-            Misfit(
+            ShapeMismatch(
                 (field,),
                 "JSON serialization would change this value, so the handler would receive a different value",
             ),
         )
-    return form
+    return encoded
 
 
-def decode_input(task_type: TaskType, given: Any) -> Any:
+def decode_input(task_type: TaskType, task_input: Any) -> Any:
     try:
-        return find_input(given, task_type._input.read)
-    except Misfit as misfit:
-        raise _mismatch("input", misfit) from None
+        return find_input(task_input, task_type._input.read)
+    except ShapeMismatch as mismatch:
+        raise _type_mismatch_error("input", mismatch) from None
 
 
 def encode_output(task_type: TaskType, output: Any) -> Any:
     """Converts an output to JSON, and validates that JSON, because it is what callers will read."""
     try:
-        form = task_type._output.write(output)
-        task_type._output.read(form)
-        check_classes(task_type._output, output, form)
-    except (Misfit, TypeError, ValueError, RecursionError) as error:
-        raise _mismatch("output", error if isinstance(error, Misfit) else Misfit((), str(error))) from None
-    return form
+        encoded = task_type._output.write(output)
+        task_type._output.read(encoded)
+        check_classes(task_type._output, output, encoded)
+    except (ShapeMismatch, TypeError, ValueError, RecursionError) as error:
+        raise _type_mismatch_error(
+            "output", error if isinstance(error, ShapeMismatch) else ShapeMismatch((), str(error))
+        ) from None
+    return encoded
 
 
 def decode_output(task_type: TaskType | None, output: Any) -> Any:
@@ -143,15 +147,16 @@ def decode_output(task_type: TaskType | None, output: Any) -> Any:
         return output
     try:
         return task_type._output.read(output)
-    except Misfit as misfit:
-        # The result of a child that returns nothing is its text. A caller that expects None ignores that
-        # text.
+    except ShapeMismatch as mismatch:
+        # The result of a child that returns nothing is its text. A caller that expects None ignores that text.
         if isinstance(output, str):
-            with suppress(Misfit):
+            with suppress(ShapeMismatch):
                 return task_type._output.read(None)
-        raise _mismatch("output", misfit) from None
+        raise _type_mismatch_error("output", mismatch) from None
 
 
-def _mismatch(side: str, misfit: Misfit) -> TypeMismatch:
-    place = f" at {misfit.field}" if misfit.field else ""
-    return TypeMismatch(f"the {side} is invalid{place}: {misfit}", f"invalid_{side}", {"field": misfit.field})
+def _type_mismatch_error(side: str, mismatch: ShapeMismatch) -> TypeMismatch:
+    location = f" at {mismatch.field}" if mismatch.field else ""
+    return TypeMismatch(
+        f"the {side} is invalid{location}: {mismatch}", f"invalid_{side}", {"field": mismatch.field}
+    )

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from typing import cast
 
 from .._attempt.attempt import Attempt, log
-from .._attempt.stopping import UNWIND_SECONDS, StopReason, reason_of
+from .._attempt.stopping import UNWIND_SECONDS, StopReason, to_stop_reason
 from .._replay.frames import Action, Assignment, Frame
 from .._rest.api import Api, path_of
 from .._rest.channel import Channel
@@ -17,8 +17,8 @@ from .._shared.documents import Child
 from .._shared.errors import MusterError, Unavailable
 from .._shared.values import Object, encode, without_none
 from .handler import Registration, call_handler
+from .interrupted_handlers import UnwindingHandlers
 from .supervisor import supervise
-from .unwinding import Unwinding
 
 # The server's limit for one connection.
 SLOTS_MAX = 100
@@ -32,7 +32,7 @@ _UPGRADE_POLL_SECONDS = 2
 # Well within the shortest `quiet_ms` that a task may have.
 RENEW_SECONDS = 3
 # How long a draining worker waits for the server to confirm that the worker has no tasks left.
-_FAREWELL_SECONDS = 1
+_LEAVE_CONFIRM_SECONDS = 1
 
 
 @dataclass(frozen=True)
@@ -44,7 +44,7 @@ class WorkerContext:
     agent_id: str
     name: str
     chunk_interval: Callable[[], float]
-    unwinding: Unwinding
+    unwinding: UnwindingHandlers
 
 
 class Consumer:
@@ -55,13 +55,13 @@ class Consumer:
         self.channel = Channel(worker.api, "/socket/agent", f"agent:{worker.agent_id}", {})
         self.attempts: dict[Attempt, asyncio.Task[None]] = {}
         # The newest attempt at each task.
-        self._by_task: dict[str, Attempt] = {}
+        self._attempt_by_task_id: dict[str, Attempt] = {}
         self.registration = registration
         self._worker = worker
         self._slots = slots
         # The attempts that occupy a slot. An interrupted attempt keeps its slot until its handler has exited.
         self._admitted: set[Attempt] = set()
-        self._has_records = False
+        self._server_has_records = False
 
     async def run(self) -> None:
         renewing = asyncio.create_task(self._renew_silent_claims())
@@ -84,7 +84,7 @@ class Consumer:
         try:
             while not leaving.done():
                 await self._until_idle()
-                await asyncio.wait([leaving], timeout=_FAREWELL_SECONDS)
+                await asyncio.wait([leaving], timeout=_LEAVE_CONFIRM_SECONDS)
                 if not self.attempts:
                     return
         finally:
@@ -114,37 +114,37 @@ class Consumer:
 
     async def _on_join(self) -> None:
         await self._await_upgrade()
-        held = list(self.attempts)
+        claimed = list(self.attempts)
         registration = self.registration
         ready = {
             "slots": self._slots,
             "capabilities": [registration.capability],
             "records": {"version": registration.version, "continues": registration.continues},
-            "holding": [attempt.claim for attempt in held],
+            "holding": [attempt.claim for attempt in claimed],
             **without_none(name=self._worker.name, sticky_ms=registration.sticky_ms if self._slots else None),
         }
         reply = await self.channel.push_once("work.ready", encode(ready))
-        for attempt in held:
-            attempt.outcomes.note_messages()
+        for attempt in claimed:
+            attempt.outcomes.on_message_notification()
             attempt.outcomes.refresh_soon()
-            attempt.wake(*attempt.inboxes.note_news())
+            attempt.wake(*attempt.event_queues.mark_stale())
             if (id := attempt.task["id"]) in reply["lost"]:
-                self._revoke(id, attempt.number, reason_of(reply.get("reasons", {}).get(id)))
+                self._revoke(id, attempt.number, to_stop_reason(reply.get("reasons", {}).get(id)))
 
     async def _await_upgrade(self) -> None:
         """Waits until the server supports step records, because an older node would silently drop them."""
-        for asked in itertools.count():
-            if self._has_records:
+        for request_count in itertools.count():
+            if self._server_has_records:
                 return
-            if asked == 1:
+            if request_count == 1:
                 log.warning(
                     "Waiting until all nodes of Muster are upgraded. This library needs step records, "
                     "which older nodes do not support."
                 )
-            await asyncio.sleep(_UPGRADE_POLL_SECONDS if asked else 0)
+            await asyncio.sleep(_UPGRADE_POLL_SECONDS if request_count else 0)
             try:
                 reply = await self.channel.push_once("work.ready", encode({"slots": 0, "records": {}}))
-                self._has_records = reply.get("records") is True
+                self._server_has_records = reply.get("records") is True
             except Unavailable as error:
                 if error.code != "upgrade_pending":
                     raise
@@ -154,39 +154,41 @@ class Consumer:
             case "task.assigned", {"task": {"id": task_id}, "attempt": number}:
                 self._revoke(task_id, number - 1, "lost")
                 attempt = Attempt(self, cast(Assignment, payload))
-                self._by_task[task_id] = attempt
+                self._attempt_by_task_id[task_id] = attempt
                 self.attempts[attempt] = asyncio.create_task(self._run_attempt(attempt))
             case "task.revoked", {"task_id": task_id, "attempt": number}:
-                self._revoke(task_id, number, reason_of(payload.get("reason")))
-            case "task.answered", {"task_id": task_id, "question": question} if task_id in self._by_task:
-                outcomes = self._by_task[task_id].outcomes
+                self._revoke(task_id, number, to_stop_reason(payload.get("reason")))
+            case "task.answered", {"task_id": task_id, "question": question} if (
+                task_id in self._attempt_by_task_id
+            ):
+                outcomes = self._attempt_by_task_id[task_id].outcomes
                 outcomes.answered(question, payload.get("answer"), payload.get("answered_at"))
-            case "task.event", {"task_id": task_id, "name": name} if task_id in self._by_task:
-                attempt = self._by_task[task_id]
-                attempt.wake(*attempt.inboxes.note_news(name))
+            case "task.event", {"task_id": task_id, "name": name} if task_id in self._attempt_by_task_id:
+                attempt = self._attempt_by_task_id[task_id]
+                attempt.wake(*attempt.event_queues.mark_stale(name))
             case "task.completed" | "task.failed" | "task.cancelled", {
                 "task": {"parent_task_id": parent} as child
-            } if parent in self._by_task:
-                self._by_task[parent].outcomes.child_ended(cast(Child, child))
-            case "new_message", {"payload": {"task_id": str(task_id)}} if task_id in self._by_task:
-                self._by_task[task_id].outcomes.note_messages()
+            } if parent in self._attempt_by_task_id:
+                self._attempt_by_task_id[parent].outcomes.child_ended(cast(Child, child))
+            case "new_message", {"payload": {"task_id": str(task_id)}} if task_id in self._attempt_by_task_id:
+                self._attempt_by_task_id[task_id].outcomes.on_message_notification()
 
     def _revoke(self, task_id: str, number: int, reason: StopReason) -> None:
-        if (attempt := self._by_task.get(task_id)) and attempt.number <= number:
+        if (attempt := self._attempt_by_task_id.get(task_id)) and attempt.number <= number:
             attempt.end(reason, is_lost=True)
             self.attempts[attempt].cancel()
             self._forget(attempt)
 
     def _forget(self, attempt: Attempt) -> None:
         if self.attempts.pop(attempt, None):
-            del self._by_task[attempt.task["id"]]
-            self._worker.unwinding.follow(attempt, lambda: self._admitted.discard(attempt))
+            del self._attempt_by_task_id[attempt.task["id"]]
+            self._worker.unwinding.track(attempt, lambda: self._admitted.discard(attempt))
 
     async def _run_attempt(self, attempt: Attempt) -> None:
-        served = self.registration
+        registration = self.registration
         try:
             await self._admit(attempt)
-            await supervise(attempt, lambda: call_handler(served, attempt), served.timeout_ms)
+            await supervise(attempt, lambda: call_handler(registration, attempt), registration.timeout_ms)
         except MusterError as error:
             log.error(
                 "task %s: cannot tell the server that the attempt has ended: %s", attempt.task["id"], error
@@ -195,17 +197,17 @@ class Consumer:
             self._forget(attempt)
 
     async def _admit(self, attempt: Attempt) -> None:
-        """Waits for a free slot. The server refills a slot when its claim ends, even if the handler is still
-        exiting.
+        """Waits for a free slot.
+
+        The server refills a slot when its claim ends, even if the handler is still exiting.
         """
         unwinding = self._worker.unwinding
 
         def may_start() -> bool:
-            # The next assignment can arrive before the reply to a completion, or before the revocation of a
-            # claim.
+            # The next assignment can arrive before the reply to a completion, or before the revocation of a claim.
             busy_count = sum(not other.has_ended or other.stop.was_interrupted for other in self._admitted)
             has_slot = len(self._admitted) < self._slots or busy_count < self._slots
-            return self._slots == 0 or (has_slot and not unwinding.precedes(attempt))
+            return self._slots == 0 or (has_slot and not unwinding.blocks(attempt))
 
         # An assignment that was read after a disconnect may be stale. The next join reveals whether it is.
         await self.channel.is_ready.wait()

@@ -34,7 +34,7 @@ class Registration:
     timeout_ms: int | None
     input_schema: Object | None = None
     # The options, such as the price, that the agent declares for this handler in its `handlers` field.
-    terms: Object | None = None
+    declared_options: Object | None = None
     # Whether the handler is for messages, votes or offers. Its `capability` then begins with "on:".
     is_trigger: bool = False
     sticky_ms: int | None = None
@@ -66,13 +66,13 @@ def with_type(handler: Handler, task_type: TaskType) -> Handler:
     return run if _is_async(handler) else run_in_thread
 
 
-async def call_handler(served: Registration, attempt: Attempt) -> Any:
-    attempt.middleware = served.middleware
+async def call_handler(registration: Registration, attempt: Attempt) -> Any:
+    attempt.middleware = registration.middleware
     with handler_span(attempt.task):
-        if not served.middleware:
-            return await run_handler(served.handler, attempt)
-        call = Call("handler", served.capability, Task(attempt))
-        return await through_middleware(call, lambda: run_handler(served.handler, attempt))
+        if not registration.middleware:
+            return await run_handler(registration.handler, attempt)
+        call = Call("handler", registration.capability, Task(attempt))
+        return await through_middleware(call, lambda: run_handler(registration.handler, attempt))
 
 
 async def run_handler(handler: Handler, attempt: Attempt) -> Any:
@@ -84,8 +84,11 @@ async def run_handler(handler: Handler, attempt: Attempt) -> Any:
 
 
 def _is_async(handler: Handler) -> bool:
-    forms = (handler, inspect.unwrap(handler), type(handler).__call__)
-    return any(inspect.iscoroutinefunction(form) or inspect.isasyncgenfunction(form) for form in forms)
+    candidates = (handler, inspect.unwrap(handler), type(handler).__call__)
+    return any(
+        inspect.iscoroutinefunction(candidate) or inspect.isasyncgenfunction(candidate)
+        for candidate in candidates
+    )
 
 
 async def _finish(result: Any, task: Task) -> Any:

@@ -1,6 +1,4 @@
-"""Copies what a handler logs into its task's log. The application's own log handlers still receive every
-record.
-"""
+"""Copies what a handler logs into its task's log. The application's own log handlers still receive every record."""
 
 import functools
 import logging
@@ -8,11 +6,11 @@ import traceback
 from contextlib import suppress
 from typing import Any
 
-from .._attempt.attempt import Place, current_place
+from .._attempt.attempt import ExecutionContext, current_context
 from .._shared.values import now_ms
 
 # The library itself uses these loggers, even while it runs in a handler's context.
-_IGNORED = ("muster_agents", "asyncio", "httpx", "httpcore", "websockets")
+_IGNORED_LOGGERS = ("muster_agents", "asyncio", "httpx", "httpcore", "websockets")
 _LEVELS = (
     (logging.ERROR, "error"),
     (logging.WARNING, "warning"),
@@ -23,31 +21,32 @@ _LEVELS = (
 
 @functools.cache
 def capture_logging() -> None:
-    """Installs a log record factory. A handler on the root logger would disable `basicConfig` and the default
-    handler.
-    """
-    make = logging.getLogRecordFactory()
+    """Installs a log record factory.
 
-    def make_and_keep(*args: Any, **kwargs: Any) -> logging.LogRecord:
-        record = make(*args, **kwargs)
-        if (place := current_place.get()) and str(record.name).partition(".")[0] not in _IGNORED:
+    A handler on the root logger would disable `basicConfig` and the default handler.
+    """
+    make_record = logging.getLogRecordFactory()
+
+    def make_and_capture(*args: Any, **kwargs: Any) -> logging.LogRecord:
+        record = make_record(*args, **kwargs)
+        if (context := current_context.get()) and str(record.name).partition(".")[0] not in _IGNORED_LOGGERS:
             # The logging module reports a bad format string itself, and a closed loop has no task to log to.
             with suppress(Exception):
-                _keep(place, record)
+                _add_to_task_log(context, record)
         return record
 
-    logging.setLogRecordFactory(make_and_keep)
+    logging.setLogRecordFactory(make_and_capture)
 
 
-def _keep(place: Place, record: logging.LogRecord) -> None:
-    attempt = place.attempt
+def _add_to_task_log(context: ExecutionContext, record: logging.LogRecord) -> None:
+    attempt = context.attempt
     level = next(name for lowest, name in _LEVELS if record.levelno >= lowest)
     trace = "".join(traceback.format_exception(*record.exc_info)) if record.exc_info else ""
     text = f"{record.getMessage()}\n{trace}".rstrip()
 
     def add() -> None:
         if not attempt.has_ended:
-            attempt.replay.logs.add(attempt.replay.nearest_open(place.scope), level, text, now_ms())
+            attempt.replay.logs.add(attempt.replay.nearest_open(context.scope), level, text, now_ms())
 
     if attempt.is_own_thread():
         add()

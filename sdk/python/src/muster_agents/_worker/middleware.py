@@ -6,7 +6,7 @@ import functools
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Any, Literal
 
-from .._shared.errors import failure_of_exit
+from .._shared.errors import error_for_system_exit
 
 if TYPE_CHECKING:
     from .task import Task
@@ -34,11 +34,11 @@ async def through_middleware(call: Call, work: Callable[[], Awaitable[Any]]) -> 
     async def innermost() -> Any:
         nonlocal result
         # Whatever the middleware has awaited, the wrapped code still begins its operations in a fixed order.
-        attempt.anchoring.anchor()
+        attempt.fixed_start_window.open()
         try:
             result = await work()
         except SystemExit as error:
-            raise failure_of_exit(error) from error
+            raise error_for_system_exit(error) from error
         return result
 
     outermost: Callable[[], Awaitable[Any]] = innermost

@@ -17,7 +17,7 @@ _CONNECTIONS_MAX = 32
 _POLL_SECONDS = 0.2
 
 
-class _Server(ThreadingTCPServer):
+class _ProbeServer(ThreadingTCPServer):
     allow_reuse_address = os.name == "posix"
     daemon_threads = True
 
@@ -26,7 +26,7 @@ class _Server(ThreadingTCPServer):
         self._connections = threading.Semaphore(_CONNECTIONS_MAX)
         if ":" in host:
             self.address_family = socket.AF_INET6
-        super().__init__((host, port), _Request)
+        super().__init__((host, port), _ProbeRequestHandler)
 
     def verify_request(self, request: Any, client_address: Any) -> bool:
         return self._connections.acquire(blocking=False)
@@ -39,8 +39,8 @@ class _Server(ThreadingTCPServer):
             self._connections.release()
 
 
-class _Request(BaseHTTPRequestHandler):
-    server: _Server
+class _ProbeRequestHandler(BaseHTTPRequestHandler):
+    server: _ProbeServer
     timeout = 5
 
     def do_GET(self) -> None:
@@ -62,7 +62,7 @@ class _Request(BaseHTTPRequestHandler):
 def serving_probe(host: str, port: int, checks: Checks) -> Iterator[None]:
     """Serves each check at its path, with the status 200 or 503."""
     try:
-        server = _Server(host, port, checks)
+        server = _ProbeServer(host, port, checks)
     except OSError as error:
         message = (
             f"The health probe cannot listen on port {port} ({error}): set MUSTER_PROBE_PORT to a free port."

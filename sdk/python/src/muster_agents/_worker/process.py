@@ -11,7 +11,7 @@ from collections.abc import Callable, Coroutine, Iterator
 from contextlib import closing, contextmanager
 from typing import Any
 
-from .._attempt.attempt import current_place
+from .._attempt.attempt import current_context
 from .._shared.loops import adapt_to_gevent
 
 _STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM)
@@ -68,9 +68,7 @@ def _restore_handlers_after_forks() -> None:
 
 
 def run_loop(main: Coroutine[Any, Any, None]) -> None:
-    """Like `asyncio.run`, but a handler cannot stop the loop with `SystemExit`, or block it by ignoring
-    cancellation.
-    """
+    """Like `asyncio.run`, but a handler cannot stop the loop with `SystemExit`, or ignore cancellation forever."""
     if asyncio._get_running_loop():
         main.close()
         raise RuntimeError("worker.run() cannot be called in an event loop: use `await worker.serve()`")
@@ -109,12 +107,10 @@ def _run_until_done(loop: asyncio.AbstractEventLoop, task: asyncio.Task[Any]) ->
 
 
 def _is_from_handler(error: SystemExit) -> bool:
-    """Returns whether the error came from an asyncio task of a handler, and not from a signal handler, for
-    example.
-    """
+    """Returns whether the error came from an asyncio task of a handler, and not from a signal handler, for example."""
     owners = (frame.f_locals.get("self") for frame, _ in traceback.walk_tb(error.__traceback__))
     handle = next((owner for owner in owners if isinstance(owner, asyncio.Handle)), None)
-    return bool(getattr(handle, "_context", {}).get(current_place))
+    return bool(getattr(handle, "_context", {}).get(current_context))
 
 
 async def _cancel_other_tasks() -> None:

@@ -25,9 +25,7 @@ _WITHOUT_RESULT = (
 
 
 def declared_type(capability: str, handler: Callable[..., Any]) -> TaskType | None:
-    """Returns the types that a handler declares, or None unless it requires a second argument, which is its
-    input.
-    """
+    """Returns the types that a handler declares, or None unless it requires a second argument, which is its input."""
     # The outermost function decides, because a decorator may supply the second argument itself.
     outer = _input_parameter(handler, follow_wrapped=False)
     inner = _input_parameter(handler, follow_wrapped=True)
@@ -42,8 +40,10 @@ def declared_type(capability: str, handler: Callable[..., Any]) -> TaskType | No
             )
         return None
 
-    input = _resolved(handler, (inner or outer).annotation, f"the input of {capability!r}")
-    output = _resolved(handler, inspect.signature(handler).return_annotation, f"the output of {capability!r}")
+    input = _resolve_annotation(handler, (inner or outer).annotation, f"the input of {capability!r}")
+    output = _resolve_annotation(
+        handler, inspect.signature(handler).return_annotation, f"the output of {capability!r}"
+    )
     origin = typing.get_origin(output) or output
     arguments = typing.get_args(output)
     if origin in _WITH_RESULT + _WITHOUT_RESULT:
@@ -77,24 +77,22 @@ def _input_parameter(handler: Callable[..., Any], follow_wrapped: bool) -> inspe
 def _may_be_passed_on(handler: Callable[..., Any], parameter: inspect.Parameter) -> bool:
     declared = parameter.annotation
     is_like_input = isinstance(declared, str) or is_model(declared) or dataclasses.is_dataclass(declared)
-    return is_like_input and any(it.kind is it.VAR_POSITIONAL for it in _parameters(handler, False))
+    return is_like_input and any(other.kind is other.VAR_POSITIONAL for other in _parameters(handler, False))
 
 
-def _resolved(handler: Any, annotation: Any, what: str) -> Any:
-    """Resolves a single annotation, because the task parameter's annotation may only be imported for type
-    checking.
-    """
+def _resolve_annotation(handler: Any, annotation: Any, what: str) -> Any:
+    """Resolves a single annotation, because the task parameter's annotation may only be imported for type checking."""
     if annotation is inspect.Parameter.empty:
         return Any
 
     while isinstance(handler, functools.partial):
         handler = handler.func
     function = inspect.unwrap(handler)
-    names = getattr(function if inspect.isroutine(function) else function.__call__, "__globals__", {})
+    global_names = getattr(function if inspect.isroutine(function) else function.__call__, "__globals__", {})
 
     try:
-        alone = types.SimpleNamespace(__annotations__={"value": annotation})
-        return typing.get_type_hints(alone, names, include_extras=True)["value"]
+        annotated = types.SimpleNamespace(__annotations__={"value": annotation})
+        return typing.get_type_hints(annotated, global_names, include_extras=True)["value"]
     except (NameError, AttributeError) as error:
         raise TypeError(
             f"{what} cannot be validated: {error}. Import the type at run time, or pass a TaskType to "

@@ -15,23 +15,23 @@ from .._attempt.attempt import Attempt, log
 from .._operations.handover import has_running_step, is_handing_over
 from .._operations.meters import check_budget
 from .._operations.states import send_states
-from .._operations.waits import make_time
+from .._operations.waits import extend_deadline
 from .._replay.records import Record, state_of
 from .._replay.scope import Wait
 from .._shared.encoding import checked_json
-from .._shared.errors import Fatal, MusterError, Retry, RetryLater, TimedOut, describe
+from .._shared.errors import Fatal, MusterError, Retry, RetryLater, TimedOut, describe_error
 from .logging import capture_logging
 
 # How long a waiting task keeps its slot, because a quick answer then saves a replay.
-_HOLD_MS = 2_000
+_LINGER_MS = 2_000
 # A task with many records is more expensive to replay, so it lingers once more for each so many records, up
 # to one minute in total.
-_RECORDS_PER_HOLD = 200
-_HOLDS_MAX = 30
+_RECORDS_PER_LINGER = 200
+_LINGERS_MAX = 30
 # Enough for branches that start together to reach their operations.
-_SHORT_HOLD_MS = 20
+_SHORT_LINGER_MS = 20
 # When to wake a task that is at its limit of open children, and that awaits none of those children.
-_ROOM_POLL_MS = 5_000
+_CHILD_LIMIT_POLL_MS = 5_000
 # A task that is parked so that its child can run sleeps longer with each attempt. Otherwise, it would take
 # the slot back at once.
 _YIELD_MS_PER_ATTEMPT = 1_000
@@ -50,7 +50,7 @@ async def supervise(
         attempt.end("lost")
     attempt.spawn(attempt.send_chunks())
 
-    running = asyncio.create_task(_call(attempt, handler))
+    running = asyncio.create_task(_run_handler(attempt, handler))
     attempt.stop.handler = running
     running.add_done_callback(lambda _: attempt.changed.notify())
 
@@ -66,7 +66,7 @@ async def supervise(
             attempt.end("shutdown")
         was_stopped = attempt.has_ended
         # These values are read first, because ending the attempt ends its listeners and its waits.
-        listens = bool(attempt.replay.listening)
+        is_listening = bool(attempt.replay.listening)
         is_blocking = attempt.children.are_blocked
         attempt.end("parked" if waits else None)
 
@@ -79,7 +79,7 @@ async def supervise(
             await _flush(attempt)
             await attempt.send("release", delay_ms=0, reason="the worker is shutting down")
         elif waits:
-            await _park(attempt, waits, listens, is_blocking)
+            await _park(attempt, waits, is_listening, is_blocking)
         elif running.cancelled():
             await _fail(attempt, RuntimeError("the handler raised CancelledError"))
         elif failure := running.exception():
@@ -87,9 +87,9 @@ async def supervise(
         else:
             await _complete(attempt, running.result())
     except Exception as error:
-        _report(attempt, error)
+        _log_failure(attempt, error)
         await attempt.flush()
-        await attempt.send("fail", error=describe(error), retry=False)
+        await attempt.send("fail", error=describe_error(error), retry=False)
     finally:
         attempt.close()
         if timer:
@@ -97,7 +97,7 @@ async def supervise(
         attempt.end("shutdown")
 
 
-async def _call(attempt: Attempt, handler: Callable[[], Awaitable[Any]]) -> Any:
+async def _run_handler(attempt: Attempt, handler: Callable[[], Awaitable[Any]]) -> Any:
     attempt.stop.has_started = True
     attempt.raise_if_ended()
     try:
@@ -132,34 +132,34 @@ def _time_out(attempt: Attempt, ms: int, timeouts: list[TimedOut]) -> None:
     timeouts.append(error)
     for scope in attempt.replay.working:
         if scope.operation.kind == "step" and scope.key and scope.order is None:
-            attempt.replay.note_failure(scope, error, {"error": describe(error)})
+            attempt.replay.record_failure(scope, error, {"error": describe_error(error)})
     attempt.end("timed_out")
 
 
 async def _await_outcome(attempt: Attempt, running: asyncio.Task[Any]) -> list[Wait]:
     """Waits until the handler is done or must stop. If the task should be parked, returns what it waits for."""
     replay = attempt.replay
-    # After the handler ends, steps of other branches may still commit. Otherwise, the next try would repeat
-    # them.
+    # After the handler ends, steps of other branches may still commit. Otherwise, the next try would repeat them.
     while not attempt.has_ended and (not running.done() or replay.working):
         is_idle = replay.is_waiting or (
-            not running.done() and (_awaits_backoff(attempt) or _listens_beside_blocked_work(attempt))
+            not running.done() and (_awaits_backoff(attempt) or _only_listens_while_blocking(attempt))
         )
         if not is_idle or attempt.children.is_sending or attempt.outcomes.message_readers:
             await attempt.changed.wait()
-        elif not await _changes_while_held(attempt) and not running.done():
+        elif not await _linger(attempt) and not running.done():
             return replay.waits
     return []
 
 
 def _awaits_backoff(attempt: Attempt) -> bool:
     working = attempt.replay.working
-    return bool(working) and all(scope.contender and scope.contender.awaits_backoff for scope in working)
+    return bool(working) and all(
+        scope.race_operation and scope.race_operation.awaits_backoff for scope in working
+    )
 
 
-def _listens_beside_blocked_work(attempt: Attempt) -> bool:
-    """Returns whether the only running code listens for messages, while a child or a step needs the task to
-    park.
+def _only_listens_while_blocking(attempt: Attempt) -> bool:
+    """Returns whether the only running code listens for messages, while a child or a step needs the task to park.
 
     A step never counts as only listening. Its function may be doing other work too, which parking would
     repeat.
@@ -179,7 +179,7 @@ def _as_delay(ms: float) -> int:
     return round(max(0, min(ms, _DELAY_MS_MAX)))
 
 
-async def _changes_while_held(attempt: Attempt) -> bool:
+async def _linger(attempt: Attempt) -> bool:
     """Keeps a waiting task in its slot for a while. Returns whether anything happened in that time."""
     changed = attempt.changed
     count = attempt.changed.count
@@ -187,68 +187,70 @@ async def _changes_while_held(attempt: Attempt) -> bool:
     async def has_changed(ms: int) -> bool:
         return await changed.wait(ms / 1000) or changed.count != count
 
-    def polls() -> bool:
-        return any(ms <= _HOLD_MS for ms in _timers_ms(attempt, attempt.replay.waits))
+    def is_polling() -> bool:
+        return any(ms <= _LINGER_MS for ms in _timers_ms(attempt, attempt.replay.waits))
 
     if is_handing_over(attempt) and not has_running_step(attempt):
         return False
     # A handler that polls may sleep for less than the shortest linger, and would then never be parked.
-    if attempt.children.are_blocked and polls():
+    if attempt.children.are_blocked and is_polling():
         return False
-    if await has_changed(_SHORT_HOLD_MS):
+    if await has_changed(_SHORT_LINGER_MS):
         return True
 
     waits = attempt.replay.waits
     if attempt.children.are_blocked or any(wait.needs_new_attempt for wait in waits):
         return False
-    if polls():
+    if is_polling():
         return await changed.wait()
 
     only_sleeps = all(wait.until is not None and wait.event is None for wait in waits)
     if only_sleeps or attempt.children.budget_wait_ms:
         return False
 
-    for hold in range(min(_HOLDS_MAX, len(attempt.replay.records) // _RECORDS_PER_HOLD + 1)):
+    for round_number in range(min(_LINGERS_MAX, len(attempt.replay.records) // _RECORDS_PER_LINGER + 1)):
         if attempt.transport.needs_slot():
             break
-        if hold > 0:
+        if round_number > 0:
             # The server only notifies the agent that created a child, which may not be this worker's agent.
             attempt.outcomes.refresh_soon()
-        if await has_changed(_HOLD_MS):
+        if await has_changed(_LINGER_MS):
             return True
     return False
 
 
 async def _flush(attempt: Attempt) -> None:
     await attempt.flush()
-    if attempt.fault:
-        raise attempt.fault
+    if attempt.fatal_error:
+        raise attempt.fatal_error
 
 
-async def _park(attempt: Attempt, waits: list[Wait], listens: bool, is_blocking: bool) -> None:
+async def _park(attempt: Attempt, waits: list[Wait], is_listening: bool, is_blocking: bool) -> None:
     attempt.replay.check_waits()
     tasks = [child for wait in waits for child in wait.children]
     unanswered = [wait.question for wait in waits if wait.question]
-    events = {wait.event: attempt.inboxes.known_number(wait.event) for wait in waits if wait.event}
+    events = {wait.event: attempt.event_queues.known_number(wait.event) for wait in waits if wait.event}
     budget_wait_ms = attempt.children.budget_wait_ms
-    awaits_only_budget = budget_wait_ms and not attempt.children.lacks_room
+    awaits_only_budget = budget_wait_ms and not attempt.children.is_at_capacity
 
     await _flush(attempt)
-    lacks_room = not tasks and any(not (wait.question or wait.event) and wait.until is None for wait in waits)
+    is_at_child_limit = not tasks and any(
+        not (wait.question or wait.event) and wait.until is None for wait in waits
+    )
     timers = _timers_ms(attempt, waits)
     if is_blocking:
         yield_ms = min(attempt.number * _YIELD_MS_PER_ATTEMPT, _YIELD_MS_MAX)
-        timers = [ms if ms > _HOLD_MS else max(ms, yield_ms) for ms in timers]
+        timers = [ms if ms > _LINGER_MS else max(ms, yield_ms) for ms in timers]
 
-    if lacks_room and not awaits_only_budget:
-        timers.append(_ROOM_POLL_MS)
+    if is_at_child_limit and not awaits_only_budget:
+        timers.append(_CHILD_LIMIT_POLL_MS)
     ms = min([*timers, budget_wait_ms or math.inf])
     sleep_ms = None if ms == math.inf else _as_delay(ms)
 
     await attempt.send(
         "release",
         wake_at_first=True,
-        wake_at_message=listens or None,
+        wake_at_message=is_listening or None,
         tasks=tasks,
         unanswered=unanswered,
         events=events or None,
@@ -258,7 +260,7 @@ async def _park(attempt: Attempt, waits: list[Wait], listens: bool, is_blocking:
 
 async def _complete(attempt: Attempt, output: Any) -> None:
     attempt.replay.check_output(attempt.replay.root)
-    attempt.report_left_behind(attempt.replay.root)
+    attempt.report_skipped_records(attempt.replay.root)
     await _flush(attempt)
     if attempt.has_earlier_output and not attempt.replay.outbox.sent_chunks:
         # Only a chunk discards an earlier attempt's unfinished output.
@@ -268,7 +270,7 @@ async def _complete(attempt: Attempt, output: Any) -> None:
     await attempt.send("complete", output=output)
 
 
-def _report(attempt: Attempt, error: BaseException) -> None:
+def _log_failure(attempt: Attempt, error: BaseException) -> None:
     log.error("task %s failed in attempt %d", attempt.task["id"], attempt.number, exc_info=error)
 
 
@@ -294,14 +296,14 @@ async def _fail(attempt: Attempt, error: BaseException) -> None:
 
     await _flush(attempt)
     if isinstance(error, RetryLater):
-        await make_time(attempt, error.after_ms)
+        await extend_deadline(attempt, error.after_ms)
         return await attempt.send("release", wake_at_first=True, sleep_ms=_as_delay(error.after_ms))
 
-    _report(attempt, error)
+    _log_failure(attempt, error)
     retry = not isinstance(error, Fatal)
     await attempt.send(
         "fail",
-        error=describe(error, failed.get("name")),
+        error=describe_error(error, failed.get("name")),
         retry=retry,
         retry_in_ms=_as_delay(error.after_ms) if isinstance(error, Retry) else None,
         exhausted=retry and state_of(failed).get("exhausted", False),

@@ -27,7 +27,7 @@ from .._shared.file_values import FileLike, StoredFile, TaskFile
 from .._shared.marketplace import AgentFilter, AgentTarget, Deal, DiscoveredAgent, Target
 from .._shared.options import Amount, ScheduleOptions, TaskOptions, TurnOptions
 from .._shared.parts import UntypedPart, WorkerPart
-from .._shared.threads import block_on, iterate_on, result_of, run_into
+from .._shared.threads import block_on, iterate_on, result_of, run_into_future
 from .._shared.values import Duration, Object
 from .._typed.task_type import Input, Output, Typed
 from .task import MAP_LIMIT, P, Respondent, T, Task, run_step
@@ -107,7 +107,7 @@ class SyncTask(TaskFields):
 
         async def request(call: Callable[[], T]) -> T:
             result: Future[T] = Future()
-            tries.put(functools.partial(contextvars.copy_context().run, run_into, result, call))
+            tries.put(functools.partial(contextvars.copy_context().run, run_into_future, result, call))
             return await asyncio.wrap_future(result)
 
         running = run_step(self._attempt, name, function, args, kwargs, request)

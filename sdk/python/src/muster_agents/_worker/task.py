@@ -25,7 +25,7 @@ from .._operations import (
     votes,
     waits,
 )
-from .._operations.annotations import declared_by
+from .._operations.annotations import declared_result_type
 from .._operations.calls import MapResult
 from .._operations.cleanups import Cleanup, CleanupCondition
 from .._operations.events import Event
@@ -34,7 +34,7 @@ from .._operations.steps import Step, StepRun, idempotency_key
 from .._operations.task_files import read_turns, transfers_of, upload
 from .._operations.writes import write_from_any_thread
 from .._replay.digests import digest_of_arguments
-from .._replay.namesakes import PARTIAL
+from .._replay.record_matching import PARTIAL_PREFIX
 from .._rest.attachments import Attachments, HistoryFiles
 from .._rest.transfers import Destination
 from .._rest.uploads import FileData
@@ -100,7 +100,7 @@ class Task(TaskFields):
         """
         attachments = Attachments(transfers_of(self._attempt), files)
         turns = await read_turns(self._attempt, attachments, after=after, last=last)
-        return History.of(turns, bool(self._attempt.replay.records.older_keys))
+        return History.of(turns, bool(self._attempt.replay.records.legacy_keys))
 
     async def file(
         self, data: FileData, name: str | None = None, media_type: str | None = None
@@ -109,13 +109,13 @@ class Task(TaskFields):
 
         A replay returns the file that was already uploaded.
         """
-        return await upload(self._attempt, data, name, media_type, is_shown=True)
+        return await upload(self._attempt, data, name, media_type, writes_part=True)
 
     async def upload(
         self, data: FileData, name: str | None = None, media_type: str | None = None
     ) -> StoredFile:
         """Uploads a file. Unlike `task.file`, this method does not show the file in the task's output stream."""
-        return await upload(self._attempt, data, name, media_type, is_shown=False)
+        return await upload(self._attempt, data, name, media_type, writes_part=False)
 
     async def read(self, file: FileLike) -> bytes:
         """Returns the content of a stored file or a `data:` URL. External URLs are rejected."""
@@ -177,7 +177,7 @@ class Task(TaskFields):
             return f"Created ticket {ticket_id}"
         ```
         """
-        run = functools.partial(_call_anywhere, self._attempt)
+        run = functools.partial(_call_sync_or_async, self._attempt)
         return await run_step(self._attempt, name, function, args, kwargs, run)
 
     async def idempotency_key(self) -> str:
@@ -598,13 +598,13 @@ class Task(TaskFields):
         await charges.charge(self._attempt, amount)
 
 
-async def _call_anywhere(attempt: Attempt, call: Callable[[], Any]) -> Any:
+async def _call_sync_or_async(attempt: Attempt, call: Callable[[], Any]) -> Any:
     result = call() if inspect.iscoroutinefunction(call) else await attempt.stop.in_thread(call)
     return await result if inspect.isawaitable(result) else result
 
 
 async def _run_branch(attempt: Attempt, work: Coroutine[Any, Any, Any] | Callable[[], Any]) -> Any:
-    return await (_call_anywhere(attempt, work) if callable(work) else work)
+    return await (_call_sync_or_async(attempt, work) if callable(work) else work)
 
 
 async def run_step(
@@ -624,26 +624,29 @@ async def run_step(
     # If `function` is itself a partial, this also merges its arguments into `call`.
     call = functools.partial(function, *args, **kwargs)
     digest = digest_of_arguments(call.args, call.keywords)
-    # A closure, a method or a function with defaults can use more than its arguments, so its digest is
-    # partial.
-    is_bound = not inspect.isfunction(call.func) or call.func.__closure__ or call.func.__defaults__
-    operation = step.operation(PARTIAL + digest.removeprefix(PARTIAL) if is_bound else digest)
+    # A closure, a method or a function with defaults can use more than its arguments, so its digest is partial.
+    has_hidden_inputs = not inspect.isfunction(call.func) or call.func.__closure__ or call.func.__defaults__
+    operation = step.operation(
+        PARTIAL_PREFIX + digest.removeprefix(PARTIAL_PREFIX) if has_hidden_inputs else digest
+    )
 
-    if stand_in := attempt.stand_ins.get(step.name):
-        call = functools.partial(stand_in, *args, **kwargs)
-    is_from_application = not meters.only_records.get()
+    if mock := attempt.step_mocks.get(step.name):
+        call = functools.partial(mock, *args, **kwargs)
+    is_from_application = not meters.is_budget_exempt.get()
 
     def work() -> Awaitable[Any]:
         if attempt.middleware and is_from_application:
             return through_middleware(Call("step", step.name, Task(attempt)), lambda: run(call))
         return run(call)
 
-    declared = declared_by(step.name, function)
-    return await StepRun(attempt, step, work, declared, waits_in_drain=is_from_application).run(operation)
+    declared = declared_result_type(step.name, function)
+    return await StepRun(attempt, step, work, declared, is_blocked_by_drain=is_from_application).run(
+        operation
+    )
 
 
-def _checked_part(given: object) -> WorkerPart:
-    part = checked_json("a part", given)
+def _checked_part(raw_part: object) -> WorkerPart:
+    part = checked_json("a part", raw_part)
     if not isinstance(part, dict) or not isinstance(part.get("type"), str) or part["type"] == "step":
         raise Fatal(
             "a part must be a dict with a `type` key. The type must not be 'step', which is reserved for "

@@ -7,7 +7,7 @@ from typing import Any
 from .._attempt.attempt import Attempt
 from .._attempt.stopping import StopReason
 from .._operations.cleanups import TaskOutcome, outcome_of
-from .._rest.schedules import ScheduledBy, time_of
+from .._rest.schedules import ScheduledBy, parse_timestamp
 from .._shared.errors import Fatal
 from .._shared.file_values import TaskFile, files_of
 from .._shared.values import Duration, Object, milliseconds
@@ -48,8 +48,10 @@ class TaskFields:
 
         The end user does not see messages that come from `Conversation.instruct`, `task.post` or a schedule.
         """
-        by = attempt.task.get("schedule")
-        self.scheduled_by: ScheduledBy | None = ScheduledBy(by["name"], time_of(by["due_at"])) if by else None
+        schedule = attempt.task.get("schedule")
+        self.scheduled_by: ScheduledBy | None = (
+            ScheduledBy(schedule["name"], parse_timestamp(schedule["due_at"])) if schedule else None
+        )
         """The schedule that started this task, if any."""
         self.client: str = attempt.task["client_agent_id"]
         """The id of the agent that submitted the task."""

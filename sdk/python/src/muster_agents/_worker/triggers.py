@@ -17,7 +17,7 @@ from .handler import Handler, run_handler
 from .task import Task
 
 
-def casting_ballot(handler: Handler) -> Handler:
+def wrap_vote_handler(handler: Handler) -> Handler:
     async def run(task: Task) -> Any:
         attempt = task._attempt
         vote = copy_json(task.input)
@@ -55,22 +55,20 @@ class _Offer:
         """Returns the price that accepting would agree to, or None if the offer can no longer be answered."""
 
         async def read() -> str | None:
-            negotiation = await self._if_latest()
-            return format_amount(Offers.of(negotiation).price) if negotiation else None
+            negotiation = await self._negotiation_if_latest()
+            return format_amount(Offers.from_negotiation(negotiation).price) if negotiation else None
 
         return await request_once(self._attempt, Step("read the offer", id="offer"), read)
 
     async def answer(self, choose: Callable[[Offers], Move]) -> None:
         async def move() -> None:
-            if negotiation := await self._if_latest():
-                await self._attempt.negotiator.move(negotiation, choose(Offers.of(negotiation)))
+            if negotiation := await self._negotiation_if_latest():
+                await self._attempt.negotiator.move(negotiation, choose(Offers.from_negotiation(negotiation)))
 
         await request_once(self._attempt, Step("answer the offer", id="offer"), move)
 
-    async def _if_latest(self) -> Negotiation | None:
-        """Returns the negotiation if this offer is still open and the latest. A later offer gets its own
-        task.
-        """
+    async def _negotiation_if_latest(self) -> Negotiation | None:
+        """Returns the negotiation if this offer is still open and the latest. A later offer gets its own task."""
         with suppress(NotFound):
             negotiation = await self._attempt.negotiator.read(self._id)
             if negotiation["status"] == "open" and negotiation["round"] == self._round:
@@ -87,7 +85,7 @@ def _move_for(answer: object, offers: Offers) -> Move:
     return Counter(micros_of(answer, "a counteroffer"))
 
 
-def answering_offer(handler: Handler) -> Handler:
+def wrap_offer_handler(handler: Handler) -> Handler:
     async def run(task: Task) -> Any:
         attempt = task._attempt
         offer = _Offer(task._attempt)
@@ -101,16 +99,16 @@ def answering_offer(handler: Handler) -> Handler:
     return run
 
 
-def bargaining_for(capability: str, price: int, floor: int) -> Handler:
+def automatic_offer_handler(capability: str, price: int, floor: int) -> Handler:
     async def run(task: Task) -> None:
         # Any other terms would bind the seller to something that nobody has read.
-        fits = task.input["is_for_capability"] and task.input["terms"].keys() <= {"capability"}
+        has_plain_terms = task.input["is_for_capability"] and task.input["terms"].keys() <= {"capability"}
         terms = encode({"capability": capability}).decode()
-        misfit = Reject(
+        rejection = Reject(
             f"this agent negotiates only the price of a new task. The offer's `terms` must be exactly {terms}"
         )
         await _Offer(task._attempt).answer(
-            lambda offers: seller_move(offers, price, floor) if fits else misfit
+            lambda offers: seller_move(offers, price, floor) if has_plain_terms else rejection
         )
 
     return run

@@ -10,9 +10,9 @@ from contextlib import suppress
 import httpx
 
 from .._attempt.attempt import Attempt, log
-from .._attempt.stopping import CLAIM_ENDED, StopReason, reason_of
+from .._attempt.stopping import CLAIM_ENDED_CODES, StopReason, to_stop_reason
 from .._rest.api import Api, path_of
-from .._shared.errors import describe
+from .._shared.errors import describe_error
 from .consumer import Consumer
 from .supervisor import timeout_error
 
@@ -28,7 +28,7 @@ class Watchdog:
         self._api = api
         self._consumers = consumers
         self._missed_ticks = 0
-        self._is_over = threading.Event()
+        self._stopped = threading.Event()
 
     async def run(self) -> None:
         """Runs until it is cancelled."""
@@ -38,35 +38,37 @@ class Watchdog:
                 self._missed_ticks = 0
                 await asyncio.sleep(_TICK_SECONDS / 2)
         finally:
-            self._is_over.set()
+            self._stopped.set()
 
     def _watch(self) -> None:
-        tending: threading.Thread | None = None
-        while not self._is_over.wait(_TICK_SECONDS):
+        renewal_thread: threading.Thread | None = None
+        while not self._stopped.wait(_TICK_SECONDS):
             self._missed_ticks += 1
             missed = self._missed_ticks
             if missed == _TICKS_UNTIL_HUNG:
                 for consumer in self._consumers:
-                    consumer.channel.cut()
+                    consumer.channel.force_disconnect()
                 log.warning(
                     "The event loop is blocked, so this worker takes no tasks. Move blocking calls into a "
                     "plain `def` function, and run that function as a step."
                 )
             self.is_hung = missed >= _TICKS_UNTIL_HUNG
             # The requests run in another thread, so that a slow server cannot delay the ticks.
-            if missed % _TICKS_PER_RENEWAL == 0 and not (tending and tending.is_alive()):
-                tending = threading.Thread(target=self._tend_claims, name="muster-renewals", daemon=True)
-                tending.start()
+            if missed % _TICKS_PER_RENEWAL == 0 and not (renewal_thread and renewal_thread.is_alive()):
+                renewal_thread = threading.Thread(
+                    target=self._maintain_claims, name="muster-renewals", daemon=True
+                )
+                renewal_thread.start()
 
-    def _tend_claims(self) -> None:
+    def _maintain_claims(self) -> None:
         with httpx.Client(**self._api.http_options(), headers=self._api.headers) as http:
             for consumer in self._consumers:
                 for attempt in list(consumer.attempts):
                     if self._missed_ticks >= _TICKS_PER_RENEWAL and not attempt.stop.is_abandoned:
                         with suppress(httpx.HTTPError):
-                            self._tend(http, attempt, consumer.registration.timeout_ms)
+                            self._maintain_claim(http, attempt, consumer.registration.timeout_ms)
 
-    def _tend(self, http: httpx.Client, attempt: Attempt, timeout_ms: int | None) -> None:
+    def _maintain_claim(self, http: httpx.Client, attempt: Attempt, timeout_ms: int | None) -> None:
         path = path_of("tasks", attempt.task["id"])
         claim = attempt.claim
         if self.is_hung and not attempt.stop.has_started:
@@ -75,12 +77,13 @@ class Watchdog:
         elif self.is_hung and timeout_ms and time.monotonic() > attempt.stop.timeout_at:
             _abandon(attempt, "timed_out")
             http.put(
-                f"{path}/fail", json={**claim, "error": describe(timeout_error(timeout_ms)), "retry": True}
+                f"{path}/fail",
+                json={**claim, "error": describe_error(timeout_error(timeout_ms)), "retry": True},
             )
         elif (response := http.post(f"{path}/renew", json=claim)).is_client_error:
-            refusal = self._api.refusal(response)
-            if refusal.code in CLAIM_ENDED:
-                _abandon(attempt, reason_of(refusal.details.get("status")))
+            refusal = self._api.error_from_response(response)
+            if refusal.code in CLAIM_ENDED_CODES:
+                _abandon(attempt, to_stop_reason(refusal.details.get("status")))
 
 
 def _abandon(attempt: Attempt, reason: StopReason) -> None:
@@ -89,4 +92,4 @@ def _abandon(attempt: Attempt, reason: StopReason) -> None:
     # The loop is closed if the worker has ended meanwhile.
     with suppress(RuntimeError):
         attempt.loop.call_soon_threadsafe(functools.partial(attempt.end, reason, is_lost=True))
-    attempt.stop.announce(reason)
+    attempt.stop.mark_ended(reason)

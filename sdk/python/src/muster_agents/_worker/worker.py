@@ -15,18 +15,18 @@ from .._shared.amounts import format_amount
 from .._shared.errors import MusterError
 from .._shared.options import Amount
 from .._shared.values import Duration, milliseconds, without_none
-from .._typed.task_type import Input, Output, TaskType, remember
+from .._typed.task_type import Input, Output, TaskType, register_handler_type
 from .consumer import SLOTS_MAX, Consumer, WorkerContext
 from .handler import ON_OFFER, Handler, Registration, with_type
+from .interrupted_handlers import UnwindingHandlers
 from .middleware import Middleware
+from .pricing import checked_prices, declare_handlers, requiring_price
 from .process import is_imported_by_child, run_loop, stopping_on_signals
 from .settings import Settings, find_settings
 from .signatures import check_takes_input, declared_type
 from .sync_task import SyncTask
 from .task import Task
-from .terms import checked_prices, declare, requiring_price
-from .triggers import answering_offer, bargaining_for, casting_ballot
-from .unwinding import Unwinding
+from .triggers import automatic_offer_handler, wrap_offer_handler, wrap_vote_handler
 from .watchdog import Watchdog
 
 H = TypeVar("H", bound=Handler)
@@ -40,7 +40,7 @@ _BARGAINING_SLOTS = 10
 _STICKY_MS = 30_000
 _STICKY_MS_MAX = 3_600_000
 # `muster-agents check` sets this variable, so that no process started by the checked program claims a task.
-CHECKING = "MUSTER_CHECKING"
+CHECKING_VARIABLE = "MUSTER_CHECKING"
 
 
 class _TypedDecorator(Protocol[Input, Output]):
@@ -214,39 +214,47 @@ class Worker:
             await task.write(task.text.upper())
         ```
         """
-        given = capability if isinstance(capability, TaskType) else None
-        name = given.capability if given else capability
+        explicit_type = capability if isinstance(capability, TaskType) else None
+        name = explicit_type.capability if explicit_type else capability
         if not isinstance(name, str):
             raise TypeError('the first argument must be the capability name, as in @worker.task("support")')
 
         limits = _checked_limits(slots, version, continues, timeout)
         sticky_ms = _checked_sticky_ms(sticky)
-        asked, least = checked_prices(price, floor)
-        terms = without_none(price=format_amount(asked) if asked else None, handoffs=handoffs or None)
+        price_micros, floor_micros = checked_prices(price, floor)
+        declared_options = without_none(
+            price=format_amount(price_micros) if price_micros else None, handoffs=handoffs or None
+        )
         if name in self._handlers:
             raise ValueError(f"{name!r} already has a handler: register only one handler for each name")
 
         def register(handler: Handler) -> Handler:
-            if given:
+            if explicit_type:
                 check_takes_input(name, handler)
-            served = handler
+            wrapped = handler
             schema = None
-            if task_type := given or declared_type(name, handler):
-                remember(handler, task_type)
-                served = with_type(handler, task_type)
+            if task_type := explicit_type or declared_type(name, handler):
+                register_handler_type(handler, task_type)
+                wrapped = with_type(handler, task_type)
                 schema = task_type.input_schema
 
-            if asked:
-                served = requiring_price(served, asked)
+            if price_micros:
+                wrapped = requiring_price(wrapped, price_micros)
             self._handlers[name] = Registration(
-                name, served, *limits, schema, terms or None, sticky_ms=sticky_ms, middleware=self._middleware
+                name,
+                wrapped,
+                *limits,
+                schema,
+                declared_options or None,
+                sticky_ms=sticky_ms,
+                middleware=self._middleware,
             )
 
-            if least is not None:
+            if floor_micros is not None:
                 trigger = f"{ON_OFFER}:{name.strip()}"
-                bargain = bargaining_for(name, asked, least)
+                bargain = automatic_offer_handler(name, price_micros, floor_micros)
                 self._handlers[trigger] = Registration(
-                    trigger, bargain, _BARGAINING_SLOTS, None, [], None, terms={}, is_trigger=True
+                    trigger, bargain, _BARGAINING_SLOTS, None, [], None, declared_options={}, is_trigger=True
                 )
             return handler
 
@@ -299,11 +307,11 @@ class Worker:
 
         def register(handler: H) -> H:
             task_type = declared_type(name, handler)
-            served = with_type(handler, task_type) if task_type else handler
-            if wrap := {"vote": casting_ballot, "offer": answering_offer}.get(type):
-                served = wrap(served)
+            wrapped = with_type(handler, task_type) if task_type else handler
+            if wrap := {"vote": wrap_vote_handler, "offer": wrap_offer_handler}.get(type):
+                wrapped = wrap(wrapped)
             self._handlers[name] = Registration(
-                name, served, *limits, terms={}, is_trigger=True, middleware=self._middleware
+                name, wrapped, *limits, declared_options={}, is_trigger=True, middleware=self._middleware
             )
             return handler
 
@@ -357,14 +365,14 @@ class Worker:
         else:
             self._stops.put_nowait(None)
 
-    async def _serve(self, say: Callable[[str], None]) -> None:
-        if CHECKING in os.environ:
+    async def _serve(self, print_status: Callable[[str], None]) -> None:
+        if CHECKING_VARIABLE in os.environ:
             raise MusterError("A worker cannot be started during `muster-agents check`.", "checking")
         if not self._handlers:
             raise MusterError("Add a handler with @worker.task(...) before the worker runs.", "no_handler")
         settings = self._settings()
         with self._probe(settings):
-            await self._serve_until_stopped(settings, say)
+            await self._serve_until_stopped(settings, print_status)
 
     def _settings(self) -> Settings:
         return find_settings(self._name, self._drain_seconds, self._probe_port)
@@ -385,18 +393,18 @@ class Worker:
         is_connected = all(consumer.channel.is_ready.is_set() for consumer in self._consumers)
         return bool(self._consumers) and is_connected and self._is_live() and not self._is_stopping
 
-    async def _serve_until_stopped(self, settings: Settings, say: Callable[[str], None]) -> None:
+    async def _serve_until_stopped(self, settings: Settings, print_status: Callable[[str], None]) -> None:
         api = Api(self._url, self._key, "MUSTER_KEY")
-        unwinding = Unwinding()
+        unwinding = UnwindingHandlers()
         self._loop = asyncio.get_running_loop()
-        working = asyncio.create_task(self._work(api, settings.name, unwinding, say))
+        working = asyncio.create_task(self._work(api, settings.name, unwinding, print_status))
 
         try:
             await self._until_stopped(working)
             if working.done():
                 return working.result()
             if count := len(self._attempts()):
-                say(
+                print_status(
                     f"Finishing {count} task(s). Send the signal again to return them to the queue "
                     "immediately."
                 )
@@ -431,21 +439,23 @@ class Worker:
         finally:
             draining.cancel()
 
-    async def _work(self, api: Api, name: str, unwinding: Unwinding, say: Callable[[str], None]) -> None:
+    async def _work(
+        self, api: Api, name: str, unwinding: UnwindingHandlers, print_status: Callable[[str], None]
+    ) -> None:
         negotiator = Negotiator(api, self._signing_key)
-        agent_id = await declare(api, negotiator, self._handlers.values())
+        agent_id = await declare_handlers(api, negotiator, self._handlers.values())
         context = WorkerContext(api, negotiator, agent_id, name, self._chunk_interval, unwinding)
         # One connection serves at most SLOTS_MAX slots, so a handler may need several consumers.
         self._consumers = [
-            self._consumer(context, served, min(SLOTS_MAX, served.slots - first))
-            for served in self._handlers.values()
-            for first in range(0, served.slots, SLOTS_MAX)
+            self._consumer(context, registration, min(SLOTS_MAX, registration.slots - first_slot))
+            for registration in self._handlers.values()
+            for first_slot in range(0, registration.slots, SLOTS_MAX)
         ]
 
         async def report_start() -> None:
             for consumer in self._consumers:
                 await consumer.channel.is_ready.wait()
-            say(f"Serving {', '.join(self._handlers)} for {api.url}")
+            print_status(f"Serving {', '.join(self._handlers)} for {api.url}")
 
         watchdog = Watchdog(api, self._consumers)
         self._watchdog = watchdog
@@ -460,8 +470,8 @@ class Worker:
                 task.cancel()
             await asyncio.wait(tasks)
 
-    def _consumer(self, context: WorkerContext, served: Registration, slots: int) -> Consumer:
-        return Consumer(context, served, slots)
+    def _consumer(self, context: WorkerContext, registration: Registration, slots: int) -> Consumer:
+        return Consumer(context, registration, slots)
 
     def _attempts(self) -> list[Attempt]:
         # The dict is copied first, because other threads call this method too.

@@ -21,17 +21,17 @@ from .._operations.meters import exempt_from_budget
 from .._shared.errors import Fatal
 from .._shared.values import Object
 from .._worker.task import Respondent, Task, write_withheld
-from ._invocation import Invocation, Run
+from ._invocation import GraphRun, Invocation
 from ._memory import Graph, Memory
 from ._questions import Questions
 from ._saver import Saver
-from ._steering import Inbox, steering
+from ._steering import SteeringInbox, steering
 from ._view import View
 
 __all__ = ["Graph", "ModelUsage", "run", "steering"]
 
-_OWN_OPTIONS = ("stream_mode", "subgraphs", "version")
-_TIME_TRAVEL = ("checkpoint_id", "checkpoint_ns", "checkpoint_map")
+_RESERVED_OPTIONS = ("stream_mode", "subgraphs", "version")
+_TIME_TRAVEL_KEYS = ("checkpoint_id", "checkpoint_ns", "checkpoint_map")
 
 # The approver of the outermost graph, which asks the questions of all its subgraphs.
 _graph_approver: ContextVar[Respondent] = ContextVar("muster_graph_approver", default="client")
@@ -74,9 +74,9 @@ async def run(
     if approver and to and approver != to:
         raise Fatal("`approver` and `to` are two names for the same option of run(). Pass only one of them")
 
-    asked = approver or to or current_approver.get()
+    chosen_approver = approver or to or current_approver.get()
     if node_output.get():
-        with metering(task._attempt, cost), approving(asked, was_ignored=False):
+        with metering(task._attempt, cost), approving(chosen_approver, was_ignored=False):
             return await _run_as_subgraph(task, graph, input, config, options)
 
     conversation = task._attempt.task.get("conversation_id")
@@ -86,22 +86,24 @@ async def run(
     graph = copy.copy(graph)
     graph.checkpointer = saver
 
-    kept = Memory(task, graph, input, memory)
-    own = Run(task, graph, config, options, saver, View(stream), kept, Inbox(task._attempt))
-    questions = Questions(task, own.view, asked, approvals)
+    graph_memory = Memory(task, graph, input, memory)
+    graph_run = GraphRun(
+        task, graph, config, options, saver, View(stream), graph_memory, SteeringInbox(task._attempt)
+    )
+    questions = Questions(task, graph_run.view, chosen_approver, approvals)
 
-    token = _graph_approver.set(asked)
+    token = _graph_approver.set(chosen_approver)
     try:
-        with metering(task._attempt, cost), approving(asked, was_ignored=not to):
-            result, state = await _run_to_end(own, ... if input is None else input, questions)
+        with metering(task._attempt, cost), approving(chosen_approver, was_ignored=not to):
+            result, state = await _run_to_end(graph_run, ... if input is None else input, questions)
     except Exception as error:
-        await own.memory.give_up(error)
+        await graph_run.memory.release_after_error(error)
         raise
     finally:
         _graph_approver.reset(token)
 
-    await _show_withheld(task, own.view, result)
-    own.memory.keep(saver, state)
+    await _write_withheld_answer(task, graph_run.view, result)
+    graph_run.memory.save(saver, state)
     return result
 
 
@@ -109,9 +111,9 @@ async def _run_as_subgraph(
     task: Task, graph: Graph, input: Any, config: RunnableConfig, options: Object
 ) -> Any:
     """Runs a graph inside a node of another graph, whose checkpointer records it."""
-    given = {"messages": (await task.history()).openai()} if input is None else input
+    graph_input = {"messages": (await task.history()).openai()} if input is None else input
     try:
-        return await graph.ainvoke(given, config, **options)
+        return await graph.ainvoke(graph_input, config, **options)
     except GraphInterrupt:
         if current_approver.get() == "owner" and _graph_approver.get() != "owner":
             raise Fatal(
@@ -121,7 +123,7 @@ async def _run_as_subgraph(
         raise
 
 
-async def _show_withheld(task: Task, view: View, result: Any) -> None:
+async def _write_withheld_answer(task: Task, view: View, result: Any) -> None:
     text, parts = view.withheld(result)
 
     async def write_parts() -> None:
@@ -142,7 +144,7 @@ def _refuse_unsupported(graph: Graph, input: Any, config: RunnableConfig, option
     if not isinstance(graph, Pregel):
         raise Fatal(f"run() needs a compiled graph or an entrypoint, not a {type(graph).__name__}")
 
-    if names := [name for name in _OWN_OPTIONS if name in options]:
+    if names := [name for name in _RESERVED_OPTIONS if name in options]:
         raise Fatal(
             f"run() does not accept {names[0]}, because run() controls how the graph is streamed: remove that "
             "option"
@@ -155,7 +157,7 @@ def _refuse_unsupported(graph: Graph, input: Any, config: RunnableConfig, option
             "`create_agent`, pass `middleware=[before_model(steering)]` instead"
         )
 
-    if names := [name for name in _TIME_TRAVEL if _configurable(graph, config).get(name)]:
+    if names := [name for name in _TIME_TRAVEL_KEYS if _configurable(graph, config).get(name)]:
         raise Fatal(
             f"run() does not accept {names[0]} in the config, because Muster manages the graph's checkpoints. To "
             "return to an earlier state, regenerate a turn or retry a task"
@@ -168,7 +170,7 @@ def _refuse_unsupported(graph: Graph, input: Any, config: RunnableConfig, option
         )
 
 
-async def _run_to_end(run: Run, input: Any, questions: Questions) -> tuple[Any, Any]:
+async def _run_to_end(run: GraphRun, input: Any, questions: Questions) -> tuple[Any, Any]:
     """Runs the graph and answers its interrupts until it ends. Returns the graph's result and its full state."""
     while True:
         stop = await Invocation(run, input).until_stop()
@@ -178,19 +180,23 @@ async def _run_to_end(run: Run, input: Any, questions: Questions) -> tuple[Any, 
             if not state.tasks:
                 return state.values, state.values
             answers = {
-                interrupt.id: await questions.ask_as_before(interrupt.value) for interrupt in state.interrupts
+                interrupt.id: await questions.ask_legacy(interrupt.value) for interrupt in state.interrupts
             }
         else:
             # The state may still list an interrupt that has been answered.
-            interrupts = {it.id: it for it in state.interrupts if it.id in stop["interrupts"]}
-            prompt = _static_prompt(stop["subgraphs"], () if interrupts else state.next)
+            interrupts = {
+                interrupt.id: interrupt
+                for interrupt in state.interrupts
+                if interrupt.id in stop["interrupts"]
+            }
+            prompt = _static_interrupt_prompt(stop["subgraphs"], () if interrupts else state.next)
             if not state.tasks or (prompt and not await run.task.approve(prompt, run.id, questions.to)):
                 return run.saver.values.read(stop["result"]), state.values
             answers = {id: await questions.ask(interrupt) for id, interrupt in interrupts.items()}
         input = Command(resume=answers) if answers else None
 
 
-def _static_prompt(subgraphs: list[str], next_nodes: tuple[str, ...]) -> str | None:
+def _static_interrupt_prompt(subgraphs: list[str], next_nodes: tuple[str, ...]) -> str | None:
     """Returns the question to ask for an `interrupt_before` or `interrupt_after`."""
     if subgraphs:
         return f"Go on with {', '.join(subgraphs)}?"

@@ -25,24 +25,23 @@ from .._shared.threads import result_of
 from ._journal import Journal, Node
 from ._limits import counters_in
 from ._replies import ModelFailures, finish_reason_of
-from ._usage import Request, Usage
+from ._usage import GraphUsage, ModelRequest
 from ._view import View
 
 # Matches the names of the nodes that run an agent's middleware.
-_HOOK = re.compile(r"\.(before|after)_(agent|model)$|^(pre|post)_model_hook$")
+_MIDDLEWARE_NODE = re.compile(r"\.(before|after)_(agent|model)$|^(pre|post)_model_hook$")
 # The functions in which `create_agent` calls its model, inside all of the middleware's `wrap_model_call` hooks.
-_AGENT_REQUESTS = ("_execute_model_async", "_execute_model_sync")
+_AGENT_REQUEST_FUNCTIONS = ("_execute_model_async", "_execute_model_sync")
 # LangGraph runs a node and its edges as one sequence, so every item after the first is an edge.
 _EDGE_TAG = re.compile(r"seq:step:(?!1$)")
-# A thread waits only this long for the event loop to respond, because the loop may be blocked waiting for
-# that thread.
+# A thread waits only this long for the event loop to respond, because the loop may be blocked waiting for that thread.
 _THREAD_WAIT_SECONDS = 2
 
 _Wait = Callable[[], Coroutine[Any, Any, None]]
 
 
 @dataclass(frozen=True)
-class _Run:
+class _TrackedRun:
     """A run in LangChain's sense: a node, or a chain, tool or model call inside a node."""
 
     node: Node | None = None
@@ -54,16 +53,18 @@ def node_id_in(metadata: Mapping[str, Any] | None) -> str:
     return str((metadata or {}).get("langgraph_checkpoint_ns", "")).rpartition(":")[2]
 
 
-def _hides_children(parent: _Run) -> bool:
+def _hides_children(parent: _TrackedRun) -> bool:
     """Returns whether a run that begins now is private because of where it begins.
 
     In a node of `create_agent`, only the call stack distinguishes the agent's own request from a
     middleware's. If LangChain renames those functions, nothing leaks. The answer is then written when its
     node ends.
     """
-    if parent.is_private or not (parent.is_node and parent.node and parent.node.is_of_agent):
+    if parent.is_private or not (parent.is_node and parent.node and parent.node.is_agent_node):
         return parent.is_private
-    return not any(frame.f_code.co_name in _AGENT_REQUESTS for frame, _ in traceback.walk_stack(None))
+    return not any(
+        frame.f_code.co_name in _AGENT_REQUEST_FUNCTIONS for frame, _ in traceback.walk_stack(None)
+    )
 
 
 class Callbacks(BaseCallbackHandler):
@@ -72,15 +73,15 @@ class Callbacks(BaseCallbackHandler):
     run_inline = True
     raise_error = True
 
-    def __init__(self, journal: Journal, view: View, usage: Usage) -> None:
+    def __init__(self, journal: Journal, view: View, usage: GraphUsage) -> None:
         self._journal = journal
         self._view = view
         self._usage = usage
         self._meter = current_meter.get()
-        self._requests: dict[UUID, Request] = {}
-        self._runs: dict[UUID | None, _Run] = {}
+        self._requests: dict[UUID, ModelRequest] = {}
+        self._runs: dict[UUID | None, _TrackedRun] = {}
         self._loop_thread = threading.get_ident()
-        self.gate = _Gate()
+        self.gate = _AsyncGate()
         self.is_closed = False
         self.failures = ModelFailures()
 
@@ -104,13 +105,13 @@ class Callbacks(BaseCallbackHandler):
             self._start(run_id, parent_run_id, tags, is_edge)
 
     def on_chain_end(self, outputs: Any, *, run_id: UUID, **kwargs: Any) -> None:
-        run = self._runs.pop(run_id, _Run())
+        run = self._runs.pop(run_id, _TrackedRun())
         if run.node and run.is_node:
             run.node.counters = counters_in(outputs)
             self._journal.end_node(run.node, has_failed=False)
 
     def on_chain_error(self, error: BaseException, *, run_id: UUID, **kwargs: Any) -> None:
-        run = self._runs.pop(run_id, _Run())
+        run = self._runs.pop(run_id, _TrackedRun())
         if run.node and run.is_node:
             if isinstance(error, GraphInterrupt) and not any(error.args):
                 self._journal.stop_subgraph(run.node)
@@ -127,7 +128,7 @@ class Callbacks(BaseCallbackHandler):
     on_retriever_start = on_tool_start
 
     def on_tool_end(self, *args: Any, run_id: UUID, **kwargs: Any) -> None:
-        if node := self._runs.pop(run_id, _Run()).node:
+        if node := self._runs.pop(run_id, _TrackedRun()).node:
             node.has_effects = True
 
     on_tool_error = on_retriever_end = on_retriever_error = on_tool_end
@@ -151,7 +152,7 @@ class Callbacks(BaseCallbackHandler):
         self._start_request(run_id, kwargs.get("metadata"))
 
     def on_llm_new_token(self, *args: Any, run_id: UUID, chunk: Any = None, **kwargs: Any) -> None:
-        run = self._runs.get(run_id, _Run())
+        run = self._runs.get(run_id, _TrackedRun())
         if (request := self._requests.get(run_id)) and isinstance(chunk, ChatGenerationChunk):
             request.add_chunk(chunk.message)
             request.check.add_chunk(chunk.message)
@@ -178,20 +179,20 @@ class Callbacks(BaseCallbackHandler):
         self._end_call(run_id, None)
 
     def _start(self, id: UUID, parent_id: UUID | None, tags: list[str] | None, is_private: bool) -> None:
-        parent = self._runs.get(parent_id, _Run())
+        parent = self._runs.get(parent_id, _TrackedRun())
         is_private |= _hides_children(parent) or TAG_NOSTREAM in (tags or ())
-        self._runs[id] = _Run(parent.node, is_private=is_private)
+        self._runs[id] = _TrackedRun(parent.node, is_private=is_private)
 
-    def _start_node(self, run_id: UUID, parent: _Run, metadata: Mapping[str, Any], state: Any) -> None:
+    def _start_node(self, run_id: UUID, parent: _TrackedRun, metadata: Mapping[str, Any], state: Any) -> None:
         id = node_id_in(metadata)
         name = metadata["langgraph_node"]
         ns = metadata["langgraph_checkpoint_ns"].rpartition("|")[0]
         outer = parent.node.lineage if parent.node else frozenset()
         node = Node(id, name, ns, outer | {id}, _hides_children(parent))
-        node.is_of_agent = metadata.get("ls_integration") == "langchain_create_agent"
-        self._runs[run_id] = _Run(node, True, node.is_private or bool(_HOOK.search(name)))
+        node.is_agent_node = metadata.get("ls_integration") == "langchain_create_agent"
+        self._runs[run_id] = _TrackedRun(node, True, node.is_private or bool(_MIDDLEWARE_NODE.search(name)))
         if not node.is_private:
-            self._view.note_state(state)
+            self._view.mark_known(state)
 
         stored = self._journal.start_node(node)
         if name != START:
@@ -211,7 +212,7 @@ class Callbacks(BaseCallbackHandler):
     def _start_request(self, run_id: UUID, metadata: Mapping[str, Any] | None) -> None:
         if node := self._runs[run_id].node:
             node.has_effects = True
-        request = Request(current_meter.get(self._meter), (metadata or {}).get("ls_model_name"))
+        request = ModelRequest(current_meter.get(self._meter), (metadata or {}).get("ls_model_name"))
         self._requests[run_id] = request
         self._wait(run_id, request.acquire)
 
@@ -234,9 +235,9 @@ class Callbacks(BaseCallbackHandler):
 
     def _is_loop_running(self) -> bool:
         self._raise_if_closed()
-        has_answered = threading.Event()
-        self.gate.loop.call_soon_threadsafe(has_answered.set)
-        return has_answered.wait(_THREAD_WAIT_SECONDS)
+        has_responded = threading.Event()
+        self.gate.loop.call_soon_threadsafe(has_responded.set)
+        return has_responded.wait(_THREAD_WAIT_SECONDS)
 
     def _raise_if_closed(self) -> None:
         if self.is_closed:
@@ -244,15 +245,13 @@ class Callbacks(BaseCallbackHandler):
             raise concurrent.futures.CancelledError
 
     def _end_call(self, run_id: UUID, reply: BaseMessage | None) -> None:
-        run = self._runs.pop(run_id, _Run())
+        run = self._runs.pop(run_id, _TrackedRun())
         if run.node and not run.is_private:
             self._journal.end_call(run.node, run_id, reply)
 
 
-class _Gate(BaseCallbackHandler):
-    """Delays a node or model call that runs in the event loop. LangChain calls it after the inline
-    `Callbacks`.
-    """
+class _AsyncGate(BaseCallbackHandler):
+    """Delays a node or model call that runs in the event loop. LangChain calls it after the inline `Callbacks`."""
 
     def __init__(self) -> None:
         self.waits: dict[UUID, _Wait] = {}
@@ -263,8 +262,7 @@ class _Gate(BaseCallbackHandler):
 
     async def on_chain_start(self, *args: Any, run_id: UUID, **kwargs: Any) -> None:
         wait = self.waits.pop(run_id, None)
-        # For code that blocks the event loop, LangChain calls this method in another loop, where it must not
-        # wait.
+        # For code that blocks the event loop, LangChain calls this method in another loop, where it must not wait.
         if wait and asyncio.get_running_loop() is self.loop:
             await wait()
 

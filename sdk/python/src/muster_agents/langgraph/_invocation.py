@@ -21,23 +21,23 @@ from langgraph.config import get_config
 from langgraph.types import Command, Send
 
 from .._attempt.attempt import node_key, node_output, node_started
-from .._operations.meters import only_records
+from .._operations.meters import is_budget_exempt
 from .._operations.steps import Step
 from .._shared.errors import Fatal, ReplayDiverged, RetryLater
 from .._shared.notifier import Notifier
 from .._shared.values import Object
 from .._worker.task import Task
 from ._callbacks import Callbacks, node_id_in
-from ._journal import Entry, Journal
-from ._limits import Limits
+from ._journal import Journal, JournalEntry
+from ._limits import UsedLimits
 from ._memory import Graph, Memory
 from ._records import Row, StepResult, Stop
 from ._saver import Saver, Writes
-from ._steering import Inbox, node_steering
-from ._usage import Usage
+from ._steering import SteeringInbox, node_steering
+from ._usage import GraphUsage
 from ._view import View
 
-_STEP = "graph"
+_STEP_NAME = "graph"
 # A node's writes wait this long for the checkpoint that usually follows, so that both need only one step.
 _BATCH_SECONDS = 0.02
 # The config key that tells a subgraph that its parent is resuming.
@@ -48,7 +48,7 @@ _SENDS = "__pregel_tasks"
 
 
 @dataclass
-class Run:
+class GraphRun:
     """The state that all invocations within one call of `run` share."""
 
     task: Task
@@ -58,7 +58,7 @@ class Run:
     saver: Saver
     view: View
     memory: Memory
-    inbox: Inbox
+    inbox: SteeringInbox
     # The first step generates this id, and the later steps use it as their step id.
     id: str | None = None
 
@@ -66,33 +66,30 @@ class Run:
 class Invocation:
     """One call of the graph's `astream`. `input` is `...` if the graph should receive the conversation."""
 
-    def __init__(self, run: Run, input: Any) -> None:
+    def __init__(self, run: GraphRun, input: Any) -> None:
         self._run = run
         self._input = input
         self._has_replayed = False
-        self._limits = Limits()
+        self._limits = UsedLimits()
         self._changed = Notifier()
-        self._usage = Usage(run.task._attempt, self._changed)
+        self._usage = GraphUsage(run.task._attempt, self._changed)
         self._journal: Journal | None = None
         self._callbacks: Callbacks | None = None
         self._running: asyncio.Task[None] | None = None
-        self._stored: Future[None] | None = None
+        self._rows_stored: Future[None] | None = None
 
     async def until_stop(self) -> Stop | None:
-        """Returns why the graph stopped, or None after a step from an older release, which covers one
-        superstep.
-        """
+        """Returns why the graph stopped, or None after a step from an older release, which covers one superstep."""
         run = self._run
         # The graph's nodes wait for a budget, so the steps that record them do not have to.
-        token = only_records.set(True)
+        token = is_budget_exempt.set(True)
 
         try:
             while True:
-                # The arguments let a replay distinguish this first step from those of the task's other graph
-                # runs.
+                # The arguments let a replay distinguish this first step from those of the task's other graph runs.
                 arguments = () if run.id else (run.graph.get_name(), _comparable(self._input))
                 record: StepResult | list[Any] = await run.task.step(
-                    Step(_STEP, id=run.id), self._step, *arguments
+                    Step(_STEP_NAME, id=run.id), self._step, *arguments
                 )
                 if isinstance(record, list):
                     run.saver.load_tables(record)
@@ -103,30 +100,32 @@ class Invocation:
                 await run.memory.load(run.saver)
                 run.id = run.id or record["run"]
                 run.view.load(record)
-                if self._stored:
-                    self._stored.set_result(None)
+                if self._rows_stored:
+                    self._rows_stored.set_result(None)
                 else:
                     self._replay(record)
                 if stop := record.get("stop"):
                     if not self._journal:
-                        self._check_due_nodes()
+                        self._check_next_nodes_exist()
                     return stop
         finally:
             # The garbage collector closes an abandoned coroutine in another context.
             with suppress(ValueError):
-                only_records.reset(token)
+                is_budget_exempt.reset(token)
             await self._close()
 
     def on_load(self, config: RunnableConfig, saved: CheckpointTuple) -> CheckpointTuple:
-        given = config["configurable"]
-        if given.get(_RESUMING) and saved.metadata.get("parents") != given.get("checkpoint_map"):
+        configurable = config["configurable"]
+        if configurable.get(_RESUMING) and saved.metadata.get("parents") != configurable.get(
+            "checkpoint_map"
+        ):
             # This subgraph has its own memory and had not begun. If it resumed, it would ignore its input and
             # return its last result.
-            given[_RESUMING] = False
-            self._limits.forget(given["checkpoint_ns"])
-        self._run.view.note_state(saved.checkpoint["channel_values"])
+            configurable[_RESUMING] = False
+            self._limits.forget(configurable["checkpoint_ns"])
+        self._run.view.mark_known(saved.checkpoint["channel_values"])
         for _, channel, value in saved.pending_writes or ():
-            self._run.view.note_state({channel: value})
+            self._run.view.mark_known({channel: value})
         return self._limits.restore(config, saved)
 
     def on_checkpoint(self, config: RunnableConfig, row: Row) -> None:
@@ -154,23 +153,21 @@ class Invocation:
         if not (isinstance(self._input, Command) and self._input.resume):
             self._input = None
 
-    def _check_due_nodes(self) -> None:
-        """Fails if a node that must run next no longer exists. LangGraph would skip it, and end as if it were
-        done.
-        """
+    def _check_next_nodes_exist(self) -> None:
+        """Fails if a node that must run next no longer exists. LangGraph would skip it, and end as if it were done."""
         run = self._run
         if not (saved := run.saver.get_tuple({"configurable": {"thread_id": run.saver.thread}})):
             return
         writes = [write[1:] for write in saved.pending_writes or ()]
 
         for channel, value in [*saved.checkpoint["channel_values"].items(), *writes]:
-            due = []
+            next_nodes = []
             if channel.startswith(_EDGE_TO):
-                due = [channel.removeprefix(_EDGE_TO)]
+                next_nodes = [channel.removeprefix(_EDGE_TO)]
             elif channel == _SENDS:
                 sends = value if isinstance(value, list) else [value]
-                due = [send.node for send in sends if isinstance(send, Send)]
-            if missing := [name for name in due if name not in run.graph.nodes]:
+                next_nodes = [send.node for send in sends if isinstance(send, Send)]
+            if missing := [name for name in next_nodes if name not in run.graph.nodes]:
                 raise ReplayDiverged(
                     f"the graph no longer has the node {missing[0]!r}, which this task must run next: "
                     "restore that node"
@@ -189,8 +186,8 @@ class Invocation:
             for part in parts:
                 await self._run.task.part(part)
         else:
-            recorded, needs_correction = await self._show_entries()
-            result = self._result_of(recorded)
+            recorded, needs_correction = await self._stream_entries()
+            result = self._step_result(recorded)
             if needs_correction:
                 state["corrected"] = json.dumps([recorded.output.parts, result])
                 raise RetryLater(
@@ -203,18 +200,16 @@ class Invocation:
             state["started"] = json.dumps(started)
         return result
 
-    async def _show_entries(self) -> tuple[Entry, bool]:
-        """Streams the entries of one step. Returns them, and whether readers received parts that were
-        withdrawn.
-        """
+    async def _stream_entries(self) -> tuple[JournalEntry, bool]:
+        """Streams the entries of one step. Returns them, and whether readers received parts that were withdrawn."""
         journal = self._journal or await self._start()
-        recorded = Entry()
+        recorded = JournalEntry()
         needs_correction = False
 
         while not recorded.ends_step:
             await self._usage.until_ready(journal)
             await self._changed.until(lambda: not journal.would_end_step_early(), _BATCH_SECONDS)
-            entry, self._stored = journal.take()
+            entry, self._rows_stored = journal.take()
             if entry.error:
                 raise entry.error
             for withdrawn in entry.withdrawn:
@@ -226,10 +221,10 @@ class Invocation:
             recorded.extend(entry)
 
         await self._usage.await_reports()
-        self._usage.raise_if_refused()
+        self._usage.raise_if_report_failed()
         return recorded, needs_correction
 
-    def _result_of(self, recorded: Entry) -> Object:
+    def _step_result(self, recorded: JournalEntry) -> Object:
         identity: StepResult = {}
         if not self._run.id:
             identity = {"run": uuid.uuid4().hex[:8], "after": self._run.memory.upto}
@@ -245,7 +240,7 @@ class Invocation:
     async def _start(self) -> Journal:
         await self._run.memory.load(self._run.saver)
         if self._has_replayed:
-            self._check_due_nodes()
+            self._check_next_nodes_exist()
         if self._input is ...:
             self._input = await self._run.memory.conversation()
 
@@ -262,10 +257,10 @@ class Invocation:
         node_output.set(lambda part: journal.write(_calling_node(), part))
         node_steering.set(lambda: self._run.inbox.take(_calling_node()))
         node_key.set(_idempotency_key)
-        node_started.set(lambda request: journal.note_started(_calling_node(), request))
+        node_started.set(lambda request: journal.add_started_child(_calling_node(), request))
 
         try:
-            journal.stop(self._run.saver.values.store(await self._result(callbacks)))
+            journal.stop(self._run.saver.values.store(await self._stream_graph(callbacks)))
         except Exception as error:
             callbacks.failures.decide_retry(error)
             journal.fail(error)
@@ -273,14 +268,14 @@ class Invocation:
             journal.fail(RuntimeError("the graph was cancelled"))
             raise
 
-    async def _result(self, callbacks: Callbacks) -> Any:
+    async def _stream_graph(self, callbacks: Callbacks) -> Any:
         """Runs the graph, and returns what `ainvoke` would return, without the values that cannot be stored."""
         run = self._run
         result = None
         config = _with_callbacks(run.config, [callbacks, callbacks.gate])
         # The mode "messages" makes models stream, and gives each message an id.
-        own = {"stream_mode": ["messages", "values"], "subgraphs": True, "durability": "sync"}
-        options = {"output_keys": run.graph.output_channels, **run.options, **own}
+        required_options = {"stream_mode": ["messages", "values"], "subgraphs": True, "durability": "sync"}
+        options = {"output_keys": run.graph.output_channels, **run.options, **required_options}
         async for namespace, mode, data in run.graph.astream(self._input, config, **options):
             is_interrupt = isinstance(data, dict) and "__interrupt__" in data
             if mode == "values" and not namespace and not is_interrupt:
@@ -289,7 +284,9 @@ class Invocation:
         if isinstance(options["output_keys"], str) or result is None:
             return result
         channels = run.graph.channels
-        return {name: it for name, it in result.items() if not isinstance(channels[name], UntrackedValue)}
+        return {
+            name: value for name, value in result.items() if not isinstance(channels[name], UntrackedValue)
+        }
 
     async def _close(self) -> None:
         self._run.saver.listener = None
@@ -319,19 +316,17 @@ def _calling_node() -> str:
 
 
 def _idempotency_key() -> str:
-    """Returns the node's id. It is stable, because it derives from a checkpoint that is stored before the
-    node runs.
-    """
+    """Returns the node's id. It is stable, because it derives from a checkpoint that is stored before the node runs."""
     if id := _calling_node():
         return id
     raise Fatal("in a graph, idempotency_key() can only be called inside a node or a @task")
 
 
 def _with_callbacks(config: RunnableConfig, handlers: list[Any]) -> RunnableConfig:
-    given = config.get("callbacks") or []
-    if isinstance(given, list):
-        return {**config, "callbacks": [*given, *handlers]}
-    manager = given.copy()
+    callbacks = config.get("callbacks") or []
+    if isinstance(callbacks, list):
+        return {**config, "callbacks": [*callbacks, *handlers]}
+    manager = callbacks.copy()
     for handler in handlers:
         manager.add_handler(handler)
     return {**config, "callbacks": manager}

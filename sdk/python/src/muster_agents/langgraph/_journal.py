@@ -29,7 +29,7 @@ from .._shared.values import Object
 from ._messages import messages_in
 from ._records import Row, Stop
 from ._saver import Writes
-from ._steering import Inbox
+from ._steering import SteeringInbox
 from ._view import Output, View, content_parts
 
 _ERROR = "__error__"
@@ -39,7 +39,7 @@ _INTERRUPT = "__interrupt__"
 
 
 @dataclass
-class Reply:
+class ModelReply:
     """The output of one model call, which is tracked in case it has to be withdrawn."""
 
     output: Output = field(default_factory=Output)
@@ -60,18 +60,17 @@ class Node:
     lineage: frozenset[str]
     is_private: bool
     counters: Object = field(default_factory=dict)
-    # Whether running the node again would repeat a model call, or a tool other than the one that it is now
-    # in.
+    # Whether running the node again would repeat a model call, or a tool other than the one that it is now in.
     has_effects: bool = False
     has_called_tool: bool = False
     # Whether the node belongs to `create_agent`, where a reply only counts if the node returns it.
-    is_of_agent: bool = False
+    is_agent_node: bool = False
     # The replies by model call, until the node has finished.
-    replies: defaultdict[Hashable, Reply] = field(default_factory=lambda: defaultdict(Reply))
+    replies: defaultdict[Hashable, ModelReply] = field(default_factory=lambda: defaultdict(ModelReply))
 
 
 @dataclass
-class Entry:
+class JournalEntry:
     """Output and rows that must be recorded in the same step."""
 
     output: Output = field(default_factory=Output)
@@ -86,7 +85,7 @@ class Entry:
     def ends_step(self) -> bool:
         return bool(self.rows or self.stop)
 
-    def extend(self, later: "Entry") -> None:
+    def extend(self, later: "JournalEntry") -> None:
         self.output.extend(later.output)
         self.rows += later.rows
         self.withdrawn += later.withdrawn
@@ -95,7 +94,7 @@ class Entry:
 
 
 class Journal:
-    def __init__(self, view: View, inbox: Inbox, on_change: Callable[[], object]) -> None:
+    def __init__(self, view: View, inbox: SteeringInbox, on_change: Callable[[], object]) -> None:
         self._inbox = inbox
         self._view = view
         self._on_change = on_change
@@ -106,16 +105,16 @@ class Journal:
         # The nodes that have ended, but whose writes have not arrived yet.
         self._unwritten: dict[str, Node] = {}
         # The entries for the next step, and the entries that wait for the streaming reply to end.
-        self._ready: list[Entry] = []
-        self._deferred: list[Entry] = []
+        self._ready: list[JournalEntry] = []
+        self._deferred: list[JournalEntry] = []
         self._streaming: Hashable = None
         # The buffered output of parallel nodes, by the model call or write that produced it.
-        self._held: dict[Hashable, tuple[Node, Output]] = {}
+        self._buffered: dict[Hashable, tuple[Node, Output]] = {}
         # For each graph namespace, the entry that waits for its next node, and the id of the node that runs
         # that subgraph.
-        self._before_node: dict[str, Entry] = {}
+        self._before_node: dict[str, JournalEntry] = {}
         self._owners: dict[str, str] = {}
-        self._before_stop = Entry()
+        self._before_stop = JournalEntry()
         self._interrupts: list[str] = []
         self._stopped_subgraphs: dict[str, None] = {}
         # The requests of started child tasks that are not in a row yet, by idempotency key.
@@ -145,16 +144,16 @@ class Journal:
             self._running.pop(node.id, None)
             if has_failed:
                 self._withdraw(node, list(node.replies))
-                self._held = {
+                self._buffered = {
                     source: (writer, output)
-                    for source, (writer, output) in self._held.items()
+                    for source, (writer, output) in self._buffered.items()
                     if node.id not in writer.lineage
                 }
             elif node.name != START:
                 self._unwritten[node.id] = node
             self._on_change()
 
-    def is_idle_but_for(self, ids: Set[str]) -> bool:
+    def is_idle_except(self, ids: Set[str]) -> bool:
         """Returns whether nothing is running except these nodes and the nodes that they run inside."""
         with self._lock:
             return self._running.keys() <= {outer for id in ids for outer in self._nodes[id].lineage}
@@ -164,7 +163,7 @@ class Journal:
         with self._lock:
             is_recorded = not (self._ready or self._deferred or self._unwritten)
             has_effects = any(node.has_effects for node in self._running.values())
-            return is_recorded and not has_effects and self.is_idle_but_for(ids)
+            return is_recorded and not has_effects and self.is_idle_except(ids)
 
     def stop_subgraph(self, node: Node) -> None:
         """Handles a static interrupt that passes through a node.
@@ -176,10 +175,8 @@ class Journal:
             if any(self._owners.get(ns) == node.id for ns in self._before_node):
                 self._stopped_subgraphs[node.name] = None
 
-    def note_started(self, node_id: str, request: TaskRequest) -> None:
-        """Records a child with its node's writes, so a retry either runs the node again or continues the
-        child.
-        """
+    def add_started_child(self, node_id: str, request: TaskRequest) -> None:
+        """Records a child with its node's writes, so a retry either runs the node again or continues the child."""
         with self._lock:
             self._started[request["key"]] = (self._nodes[node_id], request)
 
@@ -187,40 +184,39 @@ class Journal:
 
     def add_checkpoint(self, row: Row, owner: str) -> None:
         with self._lock:
-            self._before_node.setdefault(row["ns"], Entry()).rows.append(row)
+            self._before_node.setdefault(row["ns"], JournalEntry()).rows.append(row)
             self._owners[row["ns"]] = owner
 
     def add_writes(self, row: Row, writes: Writes) -> None:
         channels = dict(writes)
-        # If a node's edge has failed, LangGraph would treat the node as finished, but the next try must run
-        # it again.
+        # If a node's edge has failed, LangGraph would treat the node as finished, but the next try must run it again.
         if _ERROR in channels and _ERROR_SOURCE not in channels:
             return
 
         with self._lock:
             node = self._nodes.get(row["task"])
-            if keys := [key for key, (by, _) in self._started.items() if row["task"] in by.lineage]:
+            if keys := [key for key, (starter, _) in self._started.items() if row["task"] in starter.lineage]:
                 row = {**row, "started": [self._started.pop(key)[1] for key in keys]}
-            self._note_written(row["task"], is_finished=_INTERRUPT not in channels)
+            self._mark_written(row["task"], is_finished=_INTERRUPT not in channels)
             if _INTERRUPT in channels:
                 self._before_stop.rows.append(row)
-                self._interrupts += [it.id for it in channels[_INTERRUPT]]
+                self._interrupts += [interrupt.id for interrupt in channels[_INTERRUPT]]
             elif node and node.name != START:
                 self._finish_node(node, {**row, "counters": node.counters} if node.counters else row, writes)
             else:
                 # These writes are the graph's input, or a node's cached writes.
-                entry = self._before_node.setdefault(row["ns"], Entry())
+                entry = self._before_node.setdefault(row["ns"], JournalEntry())
                 entry.rows.append(row)
                 owner = self._nodes.get(self._owners.get(row["ns"], ""))
                 if node or not row["path"]:
-                    self._view.note_state(channels)
+                    self._view.mark_known(channels)
                 elif not (owner and owner.is_private):
-                    entry.output.extend(self._view.of_writes(writes))
+                    entry.output.extend(self._view.writes_output(writes))
 
     def stop(self, result: str) -> None:
         with self._lock:
             self._end_streaming()
-            entry = Entry(self._release(lambda _: True))
+            entry = JournalEntry(self._release(lambda _: True))
             for waiting in (*self._before_node.values(), self._before_stop):
                 entry.extend(waiting)
             subgraphs = list(self._stopped_subgraphs)
@@ -230,7 +226,7 @@ class Journal:
     def fail(self, error: BaseException) -> None:
         with self._lock:
             self._end_streaming()
-            self._end_with(Entry(error=error))
+            self._end_with(JournalEntry(error=error))
 
     # Output
 
@@ -249,7 +245,7 @@ class Journal:
                 self._withdraw(node, [call])
             else:
                 reply.text = str(message.text)
-                self._add_output(node, call, self._view.of_reply(message, bool(reply.output.parts)))
+                self._add_output(node, call, self._view.reply_output(message, bool(reply.output.parts)))
             if self._streaming == call:
                 self._end_streaming()
 
@@ -269,22 +265,22 @@ class Journal:
         with self._lock:
             return self.expects_rows and self._has_rows()
 
-    def take(self) -> tuple[Entry, Future[None] | None]:
+    def take(self) -> tuple[JournalEntry, Future[None] | None]:
         """Removes the ready entries up to the last one with rows, and returns them merged.
 
         Also returns the future that the caller must complete once a step has stored the rows.
         """
         with self._lock:
-            ends = [place for place, entry in enumerate(self._ready, 1) if entry.ends_step]
+            ends = [number for number, entry in enumerate(self._ready, 1) if entry.ends_step]
             count = ends[-1] if ends else len(self._ready)
-            taken = Entry()
+            taken = JournalEntry()
             for entry in self._ready[:count]:
                 taken.extend(entry)
             del self._ready[:count]
             self.expects_rows = True
             return taken, self._stored if ends else None
 
-    def _note_written(self, id: str, is_finished: bool) -> None:
+    def _mark_written(self, id: str, is_finished: bool) -> None:
         """Marks a node's writes as received.
 
         An interrupted node is recorded only when the graph stops. If it has no effects, it may just as well
@@ -298,7 +294,7 @@ class Journal:
     def _has_rows(self) -> bool:
         return any(entry.ends_step for entry in self._ready)
 
-    def _add(self, entry: Entry) -> None:
+    def _add(self, entry: JournalEntry) -> None:
         if self._streaming is not None:
             self._deferred.append(entry)
             return
@@ -309,7 +305,7 @@ class Journal:
         self._ready.append(entry)
         self._on_change()
 
-    def _end_with(self, entry: Entry) -> None:
+    def _end_with(self, entry: JournalEntry) -> None:
         self.expects_rows = False
         self._add(entry)
 
@@ -318,46 +314,46 @@ class Journal:
             output = node.replies.pop(call).output
             remaining_keys = (reply.output.keys for reply in node.replies.values())
             self._view.forget(set(output.keys).difference(*remaining_keys))
-            self._held.pop(call, None)
+            self._buffered.pop(call, None)
             if output.parts:
                 # This goes ahead of the deferred entries, whose step would make the reply permanent.
-                self._ready.append(Entry(withdrawn=[output]))
+                self._ready.append(JournalEntry(withdrawn=[output]))
                 self._on_change()
             if self._streaming == call:
                 self._end_streaming()
 
     def _finish_node(self, node: Node, row: Row, writes: Writes) -> None:
-        if node.is_of_agent and node.replies:
+        if node.is_agent_node and node.replies:
             # A middleware may have asked the model again, or replaced its reply.
             newest = {reply.text: call for call, reply in node.replies.items()}
             written = messages_in([value for channel, value in writes if channel == "messages"])
-            kept = {newest.get(str(message.text)) for _, message in written}
-            self._withdraw(node, [call for call in node.replies if call not in kept])
+            returned_calls = {newest.get(str(message.text)) for _, message in written}
+            self._withdraw(node, [call for call in node.replies if call not in returned_calls])
 
         node.replies.clear()
-        entry = Entry(self._release(lambda inner: node.id in inner.lineage))
+        entry = JournalEntry(self._release(lambda inner: node.id in inner.lineage))
         for ns in [ns for ns in self._before_node if self._owners.get(ns) == node.id]:
             entry.extend(self._before_node.pop(ns))
 
         entry.output.parts += self._inbox.pop_written(writes)
         if not node.is_private:
-            entry.output.extend(self._view.of_writes(writes))
+            entry.output.extend(self._view.writes_output(writes))
         entry.output.texts[node.id] = None
         entry.rows.append(row)
         self._add(entry)
 
     def _may_stream(self, node: Node) -> bool:
         is_alone = self._streaming is None and self._running.keys() <= node.lineage
-        has_held = any(holder is node for holder, _ in self._held.values())
-        return is_alone and not has_held and node.id not in self._earlier_texts
+        has_buffered = any(writer is node for writer, _ in self._buffered.values())
+        return is_alone and not has_buffered and node.id not in self._earlier_texts
 
     def _add_output(self, node: Node, source: Hashable, output: Output) -> None:
         if self._streaming == source or self._may_stream(node):
             output.texts[node.id] = text_of(output.parts)
-            self._ready.append(Entry(output))
+            self._ready.append(JournalEntry(output))
             self._on_change()
         else:
-            self._held.setdefault(source, (node, Output()))[1].extend(output)
+            self._buffered.setdefault(source, (node, Output()))[1].extend(output)
         if source in node.replies:
             node.replies[source].output.extend(output)
 
@@ -368,11 +364,11 @@ class Journal:
         for entry in deferred:
             self._add(entry)
 
-    def _release(self, is_due: Callable[[Node], bool]) -> Output:
+    def _release(self, should_release: Callable[[Node], bool]) -> Output:
         """Removes and returns the buffered output of the matching nodes, grouped by node."""
         by_node: dict[str, Output] = {}
-        for source in [source for source, (node, _) in self._held.items() if is_due(node)]:
-            node, output = self._held.pop(source)
+        for source in [source for source, (node, _) in self._buffered.items() if should_release(node)]:
+            node, output = self._buffered.pop(source)
             by_node.setdefault(node.id, Output()).extend(output)
         released = Output()
         for id, output in by_node.items():
@@ -387,13 +383,13 @@ def _without_repeated(parts: list[WorkerPart], earlier_text: str) -> list[Worker
     if not earlier_text or not text_of(parts).startswith(earlier_text):
         return parts
 
-    left = len(earlier_text)
+    chars_to_drop = len(earlier_text)
     rest = []
     for part in parts:
         text = text_of([part])
-        if not left:
+        if not chars_to_drop:
             rest.append(part)
-        elif part["type"] == "text" and len(text) > left:
-            rest.append({**part, "text": text[left:]})
-        left = max(0, left - len(text))
+        elif part["type"] == "text" and len(text) > chars_to_drop:
+            rest.append({**part, "text": text[chars_to_drop:]})
+        chars_to_drop = max(0, chars_to_drop - len(text))
     return rest

@@ -1,6 +1,4 @@
-"""Keeps a graph's limits counting across a crash or a failed try. LangGraph would reset them when the graph
-resumes.
-"""
+"""Keeps a graph's limits counting across a crash or a failed try. LangGraph would reset them when the graph resumes."""
 
 from collections import Counter, defaultdict
 from typing import Any
@@ -22,8 +20,7 @@ def counters_in(update: Any) -> Object:
 
 
 class _RecursionLimit(int):
-    """A recursion limit that is reduced by `used` only once, when the resuming graph adds it to its step
-    number.
+    """A recursion limit that is reduced by `used` only once, when the resuming graph adds it to its step number.
 
     Subgraphs therefore inherit the full limit.
     """
@@ -36,7 +33,7 @@ class _RecursionLimit(int):
         return step + int(self) - used
 
 
-class Limits:
+class UsedLimits:
     """The supersteps and middleware counters that earlier attempts have used, by graph namespace."""
 
     def __init__(self) -> None:

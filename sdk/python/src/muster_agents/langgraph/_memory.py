@@ -1,6 +1,4 @@
-"""Saves a graph's state from one conversation turn to the next, and builds the graph's input from the new
-turns.
-"""
+"""Saves a graph's state from one conversation turn to the next, and builds the graph's input from the new turns."""
 
 from collections.abc import Mapping
 from typing import Any
@@ -11,7 +9,7 @@ from langgraph.channels import AnyValue, EphemeralValue, LastValue
 from langgraph.pregel import Pregel
 
 from .._attempt.attempt import Attempt
-from .._frameworks.kept_files import KeptFiles
+from .._frameworks.state_files import StateFiles
 from .._messages.exchanges import NO_MESSAGE
 from .._messages.history import History, openai_file, without_message
 from .._messages.reasoning import object_at
@@ -29,11 +27,10 @@ Graph = Pregel[Any, Any, Any, Any]
 
 _NO_RESULT = "[No result]"
 _NO_ANSWER = "[No answer]"
-# The error of LangChain's `PIIMiddleware`, which would raise it again in every turn that includes the same
-# message.
-_BLOCKED = "PIIDetectionError"
+# The error of LangChain's `PIIMiddleware`, which would raise it again in every turn that includes the same message.
+_BLOCKED_ERROR_TYPE = "PIIDetectionError"
 # The memory names that the graph runs of an attempt are using.
-_taken: WeakKeyDictionary[Attempt, set[str]] = WeakKeyDictionary()
+_names_in_use: WeakKeyDictionary[Attempt, set[str]] = WeakKeyDictionary()
 
 
 class Memory:
@@ -42,21 +39,21 @@ class Memory:
     def __init__(self, task: Task, graph: Graph, input: Any, name: Any) -> None:
         self._task = task
         self._graph = graph
-        self._kept: GraphState = {}
+        self._saved_state: GraphState = {}
         self._is_loaded = False
         self._reads_conversation = input is None
         # The turns from which the graph's input is built.
         self._turns: list[Turn] = []
         attempt = task._attempt
-        self._files = KeptFiles(attempt, openai_file, lambda text: {"type": "text", "text": text})
-        self._taken = _taken.setdefault(attempt, set())
+        self._files = StateFiles(attempt, openai_file, lambda text: {"type": "text", "text": text})
+        self._names_in_use = _names_in_use.setdefault(attempt, set())
 
         if not attempt.task.get("conversation_id") or attempt.scope() is not attempt.replay.root:
             name = None
         elif name is ...:
-            own = f"langgraph:{graph.get_name()}"
-            name = None if own in self._taken or _has_answers(input) else own
-        elif name in self._taken:
+            default_name = f"langgraph:{graph.get_name()}"
+            name = None if default_name in self._names_in_use or _has_answers(input) else default_name
+        elif name in self._names_in_use:
             raise Fatal(
                 f"two calls to run() in one turn cannot both have memory={name!r}, because they would overwrite "
                 "each other's saved state. Pass a different `memory` name to each call"
@@ -64,33 +61,33 @@ class Memory:
 
         self._name: str | None = name
         if name is not None:
-            self._taken.add(name)
+            self._names_in_use.add(name)
 
     async def load(self, saver: Saver) -> None:
         if self._is_loaded:
             return
         if self._name is not None:
-            self._kept = await self._task.state(self._name)
+            self._saved_state = await self._task.state(self._name)
 
         # A replay reads the turns too, because its records have only placeholders for their files.
         if self._reads_conversation:
-            after = self.upto if self._continues else None
+            after = self.upto if self._has_earlier_messages else None
             self._turns = await read_turns(self._task._attempt, self._files.attachments, after=after)
 
-        await self._files.load(self._kept, restores_new=True)
+        await self._files.load(self._saved_state, restores_new=True)
         saver.values.files = self._files
-        saver.load(self._kept)
+        saver.load(self._saved_state)
         self._is_loaded = True
 
     @property
-    def _continues(self) -> bool:
+    def _has_earlier_messages(self) -> bool:
         """Whether the graph's saved state includes the earlier messages."""
         return self._name is not None and _collects_messages(self._graph)
 
     @property
     def upto(self) -> str | None:
         """The id of the turn that saved the state from which the graph starts."""
-        return self._kept.get("upto")
+        return self._saved_state.get("upto")
 
     def skip(self) -> None:
         """Skips loading, because an older release began this run without any saved state."""
@@ -99,46 +96,51 @@ class Memory:
     async def conversation(self) -> Object:
         """Returns the default input, which has the messages that the graph's state lacks."""
         self._turns = self._turns or await read_turns(self._task._attempt, after=self.upto)
-        if not self._continues:
+        if not self._has_earlier_messages:
             return {"messages": self._history_of(self._turns).openai()}
         history = self._unseen_turns()
         # Model APIs reject a tool call that has no result.
         results = [
-            {"role": "tool", "tool_call_id": id, "content": _NO_RESULT} for id in self._kept.get("open", ())
+            {"role": "tool", "tool_call_id": id, "content": _NO_RESULT}
+            for id in self._saved_state.get("open", ())
         ]
         return {"messages": [*results, *history.openai()]}
 
     def _history_of(self, turns: list[Turn]) -> History:
-        return History.of(turns, bool(self._task._attempt.replay.records.older_keys))
+        return History.of(turns, bool(self._task._attempt.replay.records.legacy_keys))
 
     def _unseen_turns(self) -> History:
-        *turns, own = self._turns
+        *turns, current = self._turns
         earlier = [without_message(turn) if self._was_blocked(turn) else turn for turn in turns]
         exchanges = self._history_of(earlier).exchanges()
         if exchanges and exchanges[-1].role == "user" and exchanges[-1].text != NO_MESSAGE:
             # Without an answer between them, the two user messages would be merged, and nodes that read the
             # last message would act on the earlier one again.
             earlier[-1] = {**earlier[-1], "parts": [{"type": "text", "text": _NO_ANSWER}]}
-        return self._history_of([*earlier, own])
+        return self._history_of([*earlier, current])
 
     def _was_blocked(self, turn: Turn) -> bool:
-        return object_at(turn, "error").get("type") == _BLOCKED or turn["id"] in self._kept.get("blocked", ())
+        return object_at(turn, "error").get("type") == _BLOCKED_ERROR_TYPE or turn[
+            "id"
+        ] in self._saved_state.get("blocked", ())
 
-    def keep(self, saver: Saver, state: Any) -> None:
+    def save(self, saver: Saver, state: Any) -> None:
         if self._name is not None:
-            kept: GraphState = {"upto": self._task.id, "open": _open_calls(state)}
-            self._task.keep({**kept, **saver.compact(), **self._files.field()}, self._name)
+            saved_state: GraphState = {"upto": self._task.id, "open": _open_calls(state)}
+            self._task.keep({**saved_state, **saver.compact(), **self._files.state_fields()}, self._name)
 
-    async def give_up(self, error: Exception) -> None:
+    async def release_after_error(self, error: Exception) -> None:
         """Frees the memory name after an error, so the handler may run the graph again or finish without it."""
-        self._taken.discard(self._name or "")
-        if type(error).__name__ != _BLOCKED:
+        self._names_in_use.discard(self._name or "")
+        if type(error).__name__ != _BLOCKED_ERROR_TYPE:
             return
         # Another try would be blocked in the same way.
         make_fatal(error)
         if self._name is not None:
-            kept = await self._task.state(self._name)
-            self._task.keep({**kept, "blocked": [*kept.get("blocked", ()), self._task.id]}, self._name)
+            saved_state = await self._task.state(self._name)
+            self._task.keep(
+                {**saved_state, "blocked": [*saved_state.get("blocked", ()), self._task.id]}, self._name
+            )
 
 
 def _has_answers(input: Any) -> bool:
@@ -155,18 +157,14 @@ def _is_answer(message: Any) -> bool:
 
 
 def _collects_messages(graph: Graph) -> bool:
-    """Returns whether the state accumulates messages, in a channel with a reducer or in an entrypoint's
-    `previous`.
-    """
+    """Returns whether the state accumulates messages, in a channel with a reducer or in an entrypoint's `previous`."""
     if channel := graph.channels.get("messages"):
         return not isinstance(channel, LastValue | EphemeralValue | AnyValue)
     return any("previous" in getattr(node.bound, "func_accepts", ()) for node in graph.nodes.values())
 
 
 def _open_calls(state: Any) -> list[str | None]:
-    """Returns the ids of the last message's tool calls that have no result, as after a denied
-    `interrupt_before`.
-    """
+    """Returns the ids of the last message's tool calls that have no result, as after a denied `interrupt_before`."""
     answered = set()
     for _, message in reversed(messages_in(state)):
         if not isinstance(message, ToolMessage):

@@ -18,8 +18,7 @@ _LEAF_BYTES_MAX = 2048
 # Smaller items share a piece, because their ids would be longer than the items themselves.
 _ITEM_BYTES_MIN = 128
 _GROUP_BYTES_MAX = 1024
-# The header size of a msgpack extension, by its first byte. LangGraph wraps an object's fields in an
-# extension.
+# The header size of a msgpack extension, by its first byte. LangGraph wraps an object's fields in an extension.
 _EXTENSION_HEADER_BYTES = {0xC7: 3, 0xC8: 4, 0xC9: 6}
 
 
@@ -27,9 +26,9 @@ class Pieces:
     def __init__(self) -> None:
         self._by_id: dict[str, str] = {}
         # The piece id for the hash of each byte string, so that the same bytes are split only once.
-        self._ids: dict[bytes, str] = {}
+        self._id_by_hash: dict[bytes, str] = {}
         self._added: list[str] = []
-        self._taken = 0
+        self._taken_count = 0
 
     def load(self, pieces: Iterable[str]) -> None:
         """Adds pieces that are already stored."""
@@ -38,9 +37,9 @@ class Pieces:
     def add(self, data: bytes, is_msgpack: bool) -> str:
         """Stores the bytes, and returns the id to pass to `read`."""
         key = hashlib.sha256(data).digest()
-        if key not in self._ids:
-            self._ids[key] = self._split(data, is_msgpack)
-        return self._ids[key]
+        if key not in self._id_by_hash:
+            self._id_by_hash[key] = self._split(data, is_msgpack)
+        return self._id_by_hash[key]
 
     def read(self, id: str) -> bytes:
         leaves = []
@@ -55,14 +54,12 @@ class Pieces:
 
     def take_added(self) -> list[str]:
         """Returns the pieces that are new since the last call."""
-        added = self._added[self._taken :]
-        self._taken += len(added)
+        added = self._added[self._taken_count :]
+        self._taken_count += len(added)
         return added
 
     def needed_by(self, ids: Iterable[str]) -> list[str]:
-        """Returns the pieces that these ids need, oldest first, so that a later state starts with the same
-        bytes.
-        """
+        """Returns the pieces that these ids need, oldest first, so that a later state starts with the same bytes."""
         needed = set()
         pending = list(ids)
         while pending:

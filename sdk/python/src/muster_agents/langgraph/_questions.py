@@ -25,16 +25,18 @@ class Questions:
         # Older versions of LangGraph have no schemas.
         schema = getattr(interrupt, "response_schema", None)
         match interrupt.value:
-            case {"action_requests": list(requests), "review_configs": list(reviews)} if self._approves(
-                reviews
+            case {"action_requests": list(requests), "review_configs": list(reviews)} if (
+                self._can_be_approval(reviews)
             ):
                 return {"decisions": await self._decide_each(interrupt.id, requests)}
-            case {"type": "tool_approval", "tool_call_id": str(call)} as request if self._approves_by(schema):
+            case {"type": "tool_approval", "tool_call_id": str(call)} as request if (
+                self._schema_allows_approval(schema)
+            ):
                 return await self._decide(interrupt.id, request, call if self.view.is_open(call) else None)
             case value:
                 return await self.ask_plainly(value, interrupt.id, schema)
 
-    async def ask_as_before(self, value: Any) -> Any:
+    async def ask_legacy(self, value: Any) -> Any:
         """Replays a question from an older release. It has no id, so its record key depends on who was asked."""
         respondent: Respondent = "client" if formerly_asked_client.get() else self.to
         return await replace(self, to=respondent).ask_plainly(value)
@@ -48,30 +50,28 @@ class Questions:
                     as_text(checked_json("an interrupt's value", value)), id, self.to, schema
                 )
 
-    def _approves(self, reviews: list[Object]) -> bool:
-        return self.approvals and all({"approve", "reject"} <= {*it["allowed_decisions"]} for it in reviews)
+    def _can_be_approval(self, reviews: list[Object]) -> bool:
+        return self.approvals and all(
+            {"approve", "reject"} <= {*review["allowed_decisions"]} for review in reviews
+        )
 
-    def _approves_by(self, schema: Object | None) -> bool:
-        """Like `_can_be_approval`, for a request about a single call, whose allowed decisions are only in its
-        schema.
-        """
+    def _schema_allows_approval(self, schema: Object | None) -> bool:
+        """Like `_can_be_approval`, for a single call's request, whose allowed decisions are only in its schema."""
         decisions = (schema or {}).get("discriminator", {}).get("mapping", {})
-        return self._approves([{"allowed_decisions": decisions}])
+        return self._can_be_approval([{"allowed_decisions": decisions}])
 
     async def _decide_each(self, id: str, requests: list[Object]) -> list[Object]:
         decisions = []
-        taken = set()
+        used_calls = set()
         for number, request in enumerate(requests, 1):
             calls = self.view.open_calls(request["name"], request["args"])
-            call = next((call for call in calls if call not in taken), None)
-            taken.add(call)
+            call = next((call for call in calls if call not in used_calls), None)
+            used_calls.add(call)
             decisions.append(await self._decide(f"{id}.{number}", request, call))
         return decisions
 
     async def _decide(self, id: str, request: Object, call: str | None) -> Object:
-        """Asks for one approval. `call` is None if the call is not in the stream, as for an agent inside a
-        tool.
-        """
+        """Asks for one approval. `call` is None if the call is not in the stream, as for an agent inside a tool."""
         prompt = request.get("description") or f"Run {request['name']} with {as_text(request['args'])}?"
         is_approved, reason = await ask_approval(self.task._attempt, prompt, id, self.to, call)
         if is_approved:

@@ -2,7 +2,7 @@
 
 from typing import TypedDict
 
-from .._frameworks.kept_files import KeptState
+from .._frameworks.state_files import SavedState
 from .._shared.documents import TaskRequest
 from .._shared.values import Object
 
@@ -51,7 +51,7 @@ class StepResult(SavedRows, total=False):
     texts: dict[str, str]
 
 
-class GraphState(SavedRows, KeptState, total=False):
+class GraphState(SavedRows, SavedState, total=False):
     # The ids of the tool calls without a result, and of the turns whose messages a middleware has blocked.
     open: list[str | None]
     blocked: list[str]

@@ -19,7 +19,7 @@ _PROVIDERS = frozenset(
     | {"groq", "mistralai", "ollama", "openai", "openrouter", "xai"}
 )
 _REASON_FIELDS = ("normalized_finish_reason", "finish_reason", "stop_reason", "stopReason", "done_reason")
-_EARLY_REASONS = ("length", "content_filter", "refusal")
+_TRUNCATION_REASONS = ("length", "content_filter", "refusal")
 # The errors for structured output that cannot be parsed. They are listed by name, because some of their
 # packages are optional.
 _OUTPUT_ERRORS = (
@@ -30,15 +30,17 @@ _OUTPUT_ERRORS = (
 )
 # Only this many errors are remembered. The error that ends a graph is among the latest.
 _MODEL_ERRORS_MAX = 64
-_CUT_CALL = "the model's response was cut off before the arguments of this tool call were complete"
+_TRUNCATED_CALL_MESSAGE = (
+    "the model's response was cut off before the arguments of this tool call were complete"
+)
 # Older versions of LangChain lack this class.
 _IncompleteStream: type[Exception] = getattr(exceptions, "IncompleteStreamError", ConnectionError)
 
 
 def finish_reason_of(message: BaseMessage) -> str | None:
-    stated = message.response_metadata
-    reason = next((str(stated[name]).lower() for name in _REASON_FIELDS if stated.get(name)), None)
-    reason = reason or {"completed": "stop", "incomplete": "length"}.get(str(stated.get("status")))
+    metadata = message.response_metadata
+    reason = next((str(metadata[name]).lower() for name in _REASON_FIELDS if metadata.get(name)), None)
+    reason = reason or {"completed": "stop", "incomplete": "length"}.get(str(metadata.get("status")))
     return "length" if reason == "max_tokens" else reason
 
 
@@ -59,57 +61,60 @@ class ReplyCheck:
         if isinstance(chunk, AIMessageChunk):
             if chunk.tool_call_chunks:
                 self._call_chunks.append(chunk)
-            # LangChain appends this chunk itself. Raising the error now keeps the reply out of the model's
-            # cache.
+            # LangChain appends this chunk itself. Raising the error now keeps the reply out of the model's cache.
             if chunk.chunk_position == "last" and not chunk.response_metadata:
                 self._require_reason()
 
     def finish(self, reply: AIMessage) -> None:
-        """Moves truncated calls to `invalid_tool_calls`, which is where a request without streaming would put
-        them.
-        """
+        """Moves truncated calls to `invalid_tool_calls`, which is where a request without streaming would put them."""
         self._require_reason()
-        for cut in self._cut_calls(reply):
-            whole = [it for it in reply.tool_calls if (it["id"], it["name"]) != (cut["id"], cut["name"])]
-            if len(whole) == len(reply.tool_calls):
+        for truncated in self._truncated_calls(reply):
+            complete_calls = [
+                call
+                for call in reply.tool_calls
+                if (call["id"], call["name"]) != (truncated["id"], truncated["name"])
+            ]
+            if len(complete_calls) == len(reply.tool_calls):
                 continue
             if isinstance(reply, AIMessageChunk):
                 # The node has merged the chunks itself, so its copy of the call cannot be corrected.
-                raise Fatal(f"{cut['name']} was not run, because {_CUT_CALL}")
-            reply.tool_calls = whole
+                raise Fatal(f"{truncated['name']} was not run, because {_TRUNCATED_CALL_MESSAGE}")
+            reply.tool_calls = complete_calls
             reply.invalid_tool_calls.append(
-                invalid_tool_call(name=cut["name"], args=cut["args"], id=cut["id"], error=_CUT_CALL)
+                invalid_tool_call(
+                    name=truncated["name"],
+                    args=truncated["args"],
+                    id=truncated["id"],
+                    error=_TRUNCATED_CALL_MESSAGE,
+                )
             )
 
     def _require_reason(self) -> None:
         if self._needs_reason and not self._has_reason:
             raise _IncompleteStream(NO_FINISH_REASON)
 
-    def _cut_calls(self, reply: AIMessage) -> list[ToolCallChunk]:
+    def _truncated_calls(self, reply: AIMessage) -> list[ToolCallChunk]:
         calls = (AIMessageChunk(content="") + self._call_chunks).tool_call_chunks if self._call_chunks else []
-        cut = [call for call in calls if call["args"] and not _is_json(call["args"])]
-        if reply.tool_calls and finish_reason_of(reply) in _EARLY_REASONS:
+        truncated = [call for call in calls if call["args"] and not _is_json(call["args"])]
+        if reply.tool_calls and finish_reason_of(reply) in _TRUNCATION_REASONS:
             last = reply.tool_calls[-1]
-            # The cache stores the call as LangChain completed it, so a cached last call may have been
-            # truncated.
+            # The cache stores the call as LangChain completed it, so a cached last call may have been truncated.
             if not last["args"] or is_from_cache(reply):
-                cut.append(tool_call_chunk(name=last["name"], args="", id=last["id"]))
-        return cut
+                truncated.append(tool_call_chunk(name=last["name"], args="", id=last["id"]))
+        return truncated
 
 
 class ModelFailures:
-    """Tracks model errors, to tell whether the error that ends a graph came from a model or from a node's
-    code.
-    """
+    """Tracks model errors, to tell whether the error that ends a graph came from a model or from a node's code."""
 
     def __init__(self) -> None:
         self.errors: deque[Exception] = deque(maxlen=_MODEL_ERRORS_MAX)
         self.last_reason: str | None = None
 
     def decide_retry(self, error: Exception) -> None:
-        is_of_output = any(type(cause).__name__ in _OUTPUT_ERRORS for cause in causes_of(error))
+        is_output_error = any(type(cause).__name__ in _OUTPUT_ERRORS for cause in causes_of(error))
         is_refusal = isinstance(error, getattr(exceptions, "ModelRefusalError", ()))
-        is_truncated_output = is_of_output and self.last_reason in _EARLY_REASONS
+        is_truncated_output = is_output_error and self.last_reason in _TRUNCATION_REASONS
         if is_refusal or (is_truncated_output and not isinstance(error, Retry)):
             make_fatal(error)
         # `with_fallbacks` raises its first model's error, although the last model may only have been busy.

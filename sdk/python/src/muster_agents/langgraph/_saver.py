@@ -1,5 +1,4 @@
-"""The LangGraph checkpointer for a task. It describes each change as a JSON *row*, which a replay can apply
-again.
+"""The LangGraph checkpointer for a task. It describes each change as a JSON *row*, which a replay can apply again.
 
 A row has the checkpoint's namespace in `ns`, and either a `checkpoint` or a node's `writes`. Instead of a
 value, it contains a *reference*: the name of the serialization format, and the id under which _pieces.py
@@ -25,19 +24,18 @@ from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.checkpoint.serde import types as serde_types
 from langgraph.checkpoint.serde.base import SerializerProtocol
 
-from .._frameworks.kept_files import KeptFiles
+from .._frameworks.state_files import StateFiles
 from ._pieces import Pieces
 from ._records import Row, SavedRows
 
 Writes = Sequence[tuple[str, Any]]
 
 _BY_REFERENCE = "muster"
-# The version of the initial values from which a saved delta channel is rebuilt. No real channel has this
-# version.
+# The version of the initial values from which a saved delta channel is rebuilt. No real channel has this version.
 _SEED_VERSION = "0"
 
 
-class Listener(Protocol):
+class SaverListener(Protocol):
     """Is notified of the checkpointer's activity. Its methods can be called in any thread."""
 
     def on_load(self, config: RunnableConfig, saved: CheckpointTuple) -> CheckpointTuple: ...
@@ -48,7 +46,7 @@ class Listener(Protocol):
 
 
 @dataclass(frozen=True)
-class _Stored:
+class _StoredReference:
     """A reference to a stored value that does not have to be deserialized yet."""
 
     reference: str
@@ -61,10 +59,10 @@ class _Serializer:
     inner: SerializerProtocol
     pieces: Pieces
     is_lazy: bool = False
-    files: KeptFiles | None = None
+    files: StateFiles | None = None
 
     def store(self, value: Any) -> str:
-        if isinstance(value, _Stored):
+        if isinstance(value, _StoredReference):
             return value.reference
         format, data = self.inner.dumps_typed(self.files.stripped(value) if self.files else value)
         return f"{format} {self.pieces.add(bytes(data), format == 'msgpack')}"
@@ -75,14 +73,14 @@ class _Serializer:
         return self.files.restored(value) if self.files else value
 
     def dumps_typed(self, obj: Any) -> tuple[str, bytes]:
-        if isinstance(obj, _Stored):
+        if isinstance(obj, _StoredReference):
             return _BY_REFERENCE, obj.reference.encode()
         return self.inner.dumps_typed(obj)
 
     def loads_typed(self, data: tuple[str, bytes]) -> Any:
         if data[0] != _BY_REFERENCE:
             return self.inner.loads_typed(data)
-        return _Stored(data[1].decode()) if self.is_lazy else self.read(data[1].decode())
+        return _StoredReference(data[1].decode()) if self.is_lazy else self.read(data[1].decode())
 
 
 class Saver(InMemorySaver):
@@ -93,7 +91,7 @@ class Saver(InMemorySaver):
         self.values = _Serializer(serde or BaseCheckpointSaver.serde, self.pieces)
         super().__init__(serde=self.values)
         self.thread = thread
-        self.listener: Listener | None = None
+        self.listener: SaverListener | None = None
         # The latest checkpoint id by thread and namespace. Ids cannot be compared, because they come from the
         # clocks of several workers.
         self._latest_ids: dict[tuple[str, str], str] = {}
@@ -103,10 +101,10 @@ class Saver(InMemorySaver):
         return self
 
     def get_tuple(self, config: RunnableConfig) -> CheckpointTuple | None:
-        given = config["configurable"]
-        thread = given["thread_id"]
-        ns = given.get("checkpoint_ns", "")
-        id = given.get("checkpoint_id") or self._latest_ids.get((thread, ns))
+        configurable = config["configurable"]
+        thread = configurable["thread_id"]
+        ns = configurable.get("checkpoint_ns", "")
+        id = configurable.get("checkpoint_id") or self._latest_ids.get((thread, ns))
         saved = super().get_tuple(_address(thread, ns, id))
         return self.listener.on_load(config, saved) if saved and self.listener else saved
 
@@ -147,25 +145,23 @@ class Saver(InMemorySaver):
     def load_tables(self, cells: list[Any]) -> None:
         """Applies a step from an older release, which recorded paths and values in `InMemorySaver`'s tables."""
         for cell in cells:
-            place, value = _from_older_json(cell)
-            name, first = place[:2]
+            stored_path, value = _from_older_json(cell)
+            name, first = stored_path[:2]
             # A table's first key is either the thread id, or a tuple that begins with it.
-            path = [self.thread if isinstance(first, str) else (self.thread, *first[1:]), *place[2:]]
+            path = [self.thread if isinstance(first, str) else (self.thread, *first[1:]), *stored_path[2:]]
             table = getattr(self, name)
             for key in path[:-1]:
                 table = table[key] if getattr(table, "default_factory", None) else table.setdefault(key, {})
             table[path[-1]] = value
 
     def compact(self) -> SavedRows:
-        """Returns what a later turn needs: the latest checkpoints of the graph and of subgraphs with their
-        own memory.
-        """
+        """Returns what a later turn needs: the latest checkpoints of the graph and of subgraphs with memory."""
         reader = copy.copy(self)
         reader.serde = replace(self.values, is_lazy=True)
         reader.listener = None
         # The namespace of any other subgraph contains a colon, followed by a node's id.
-        lasting = [ns for ns in self.storage[self.thread] if ":" not in ns]
-        rows = [row for ns in lasting for row in reader._latest_rows(ns)]
+        persistent_namespaces = [ns for ns in self.storage[self.thread] if ":" not in ns]
+        rows = [row for ns in persistent_namespaces for row in reader._latest_rows(ns)]
         ids = (reference.rpartition(" ")[2] for row in rows for reference in _references_in(row))
         return {"rows": rows, "pieces": self.pieces.needed_by(ids)}
 
@@ -185,13 +181,15 @@ class Saver(InMemorySaver):
             ancestor["id"] = saved.parent_config["configurable"]["checkpoint_id"]
             ancestor["channel_values"] = seeds
             ancestor["channel_versions"] = dict.fromkeys(seeds, _SEED_VERSION)
-            yield self._whole_row(parent, ancestor, {})
+            yield self._full_checkpoint_row(parent, ancestor, {})
             parent = saved.parent_config
             writes = [(name, value) for history in histories.values() for _, name, value in history["writes"]]
             yield self._writes_row(parent, writes, ancestor["id"], "")
-        yield self._whole_row(parent, checkpoint, saved.metadata)
+        yield self._full_checkpoint_row(parent, checkpoint, saved.metadata)
 
-    def _whole_row(self, parent: RunnableConfig, checkpoint: Checkpoint, metadata: CheckpointMetadata) -> Row:
+    def _full_checkpoint_row(
+        self, parent: RunnableConfig, checkpoint: Checkpoint, metadata: CheckpointMetadata
+    ) -> Row:
         values = checkpoint["channel_values"]
         for name, value in values.items():
             if _is_transcript(value):
@@ -200,9 +198,11 @@ class Saver(InMemorySaver):
         return self._checkpoint_row(parent, checkpoint, metadata, checkpoint["channel_versions"])
 
     def _row(self, config: RunnableConfig) -> Row:
-        given = config["configurable"]
-        row: Row = {"ns": given.get("checkpoint_ns", ""), "at": given.get("checkpoint_id")}
-        return row if given["thread_id"] == self.thread else {**row, "thread": given["thread_id"]}
+        configurable = config["configurable"]
+        row: Row = {"ns": configurable.get("checkpoint_ns", ""), "at": configurable.get("checkpoint_id")}
+        return (
+            row if configurable["thread_id"] == self.thread else {**row, "thread": configurable["thread_id"]}
+        )
 
     def _address_of(self, row: Row) -> RunnableConfig:
         return _address(row.get("thread", self.thread), row["ns"], row["at"])
@@ -229,7 +229,7 @@ class Saver(InMemorySaver):
     def _put_checkpoint(self, row: Row) -> RunnableConfig:
         checkpoint, metadata, new_versions = self.values.read(row["checkpoint"])
         values = checkpoint["channel_values"]
-        values.update((name, _Stored(reference)) for name, reference in row["values"].items())
+        values.update((name, _StoredReference(reference)) for name, reference in row["values"].items())
         for name, reference in row.get("transcripts", {}).items():
             fields = self.values.read(reference)
             entries = [serde_types._TranscriptEntry(*entry) for entry in fields["entries"]]
@@ -243,7 +243,7 @@ class Saver(InMemorySaver):
         return {**self._row(config), "task": task_id, "path": task_path, "writes": references}
 
     def _put_writes(self, row: Row) -> None:
-        writes = [(channel, _Stored(reference)) for channel, reference in row["writes"]]
+        writes = [(channel, _StoredReference(reference)) for channel, reference in row["writes"]]
         super().put_writes(self._address_of(row), writes, row["task"], row["path"])
 
 
@@ -252,9 +252,7 @@ def _address(thread: str, ns: str, checkpoint_id: str | None = None) -> Runnable
 
 
 def _is_transcript(value: Any) -> bool:
-    """Returns whether a value comes from a `TranscriptChannel`, whose classes are private and not in every
-    version.
-    """
+    """Returns whether a value comes from a `TranscriptChannel`, whose classes are private and not in every version."""
     return isinstance(value, tuple) and hasattr(value, "transcript_id")
 
 

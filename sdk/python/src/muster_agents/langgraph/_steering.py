@@ -36,7 +36,7 @@ async def steering(state: Any, runtime: Any = None) -> dict[str, Any]:
     return {"messages": [message]} if message else {}
 
 
-class Inbox:
+class SteeringInbox:
     """Stores the messages that nodes have consumed, until the nodes' writes are recorded."""
 
     def __init__(self, attempt: Attempt) -> None:

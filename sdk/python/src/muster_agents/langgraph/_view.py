@@ -1,5 +1,4 @@
-"""Converts LangChain's messages into stream parts, and tracks which messages the task's readers have
-received.
+"""Converts LangChain's messages into stream parts, and tracks which messages the task's readers have received.
 
 A message is *shown* once it has been written to the task's stream. This module does no I/O.
 """
@@ -78,16 +77,16 @@ class View:
         # The ids of the tool calls whose denial was shown instead of a result.
         self.denied: set[str] = set()
         self._open_calls: dict[str, str] = {}
-        self._keys: set[str] = set()
+        self._shown_keys: set[str] = set()
         # The ids of the messages that the graph was given.
-        self._known: set[str] = set()
+        self._known_ids: set[str] = set()
         # The input messages and shown messages that have no id, by `id()`. The reference keeps that address
         # from being reused.
         self._known_objects: dict[int, Any] = {}
 
     def load(self, record: StepResult) -> None:
         """Applies the result of a recorded step."""
-        self._keys.update(record.get("shown", ()))
+        self._shown_keys.update(record.get("shown", ()))
         for id, hash in record.get("calls", {}).items():
             if hash:
                 self._open_calls[id] = hash
@@ -97,28 +96,26 @@ class View:
         for node, text in record.get("texts", {}).items():
             self.unfinished_texts[node] = self.unfinished_texts.get(node, "") + text
 
-    def note_state(self, state: Any) -> None:
-        """Marks the messages in a state as known, because a subgraph also returns the messages that it was
-        given.
-        """
+    def mark_known(self, state: Any) -> None:
+        """Marks the messages in a state as known, because a subgraph also returns the messages that it was given."""
         if isinstance(state, Mapping):
             state = [state.get(channel) for channel in (*_SHOWN_CHANNELS, _PREVIOUS)]
         for item in items_in(state):
-            if own_id := id_of(item):
-                self._known.add(own_id)
+            if message_id := id_of(item):
+                self._known_ids.add(message_id)
             else:
                 self._known_objects[id(item)] = item
 
-    def of_reply(self, message: BaseMessage, was_streamed: bool) -> Output:
+    def reply_output(self, message: BaseMessage, was_streamed: bool) -> Output:
         """Returns the remaining output of a model call that has ended and is not private."""
         parts: list[WorkerPart] = []
         if self.streams:
             if not was_streamed:
                 parts += content_parts(message, Phases())
             parts += _parts_after_text(message)
-        return Output(parts, self._note(f"reply {message.id}", f"text {digest(str(message.text))}"))
+        return Output(parts, self._mark_shown(f"reply {message.id}", f"text {digest(str(message.text))}"))
 
-    def of_writes(self, writes: Writes) -> Output:
+    def writes_output(self, writes: Writes) -> Output:
         """Returns the output for the new messages of a node that has finished."""
         output = Output()
         # Invalid calls were never shown, so the results that LangChain adds for them are not shown either.
@@ -129,16 +126,16 @@ class View:
                 continue
             for item, message in messages_in(value):
                 if message.id:
-                    is_new = message.id not in self._known and _key_of(message) not in self._keys
+                    is_new = message.id not in self._known_ids and _key_of(message) not in self._shown_keys
                 else:
                     is_new = id(item) not in self._known_objects
-                is_reply = f"reply {message.id}" in self._keys
+                is_reply = f"reply {message.id}" in self._shown_keys
                 if isinstance(message, AIMessage):
                     invalid = {call["id"] for call in message.invalid_tool_calls}
                 if is_new and isinstance(message, ToolMessage) and message.tool_call_id not in invalid:
-                    output.extend(self._of_result(message))
+                    output.extend(self._tool_result_output(message))
                 elif is_new and isinstance(message, AIMessage) and (is_reply or channel != _RETURN):
-                    output.extend(self._of_answer(message, is_reply))
+                    output.extend(self._answer_output(message, is_reply))
                 if not message.id and (channel != _RETURN or isinstance(message, ToolMessage)):
                     self._known_objects[id(item)] = item
         return output
@@ -148,27 +145,27 @@ class View:
         answers = [
             message
             for _, message in messages_in(result)
-            if isinstance(message, AIMessage) and not self.streams and _key_of(message) in self._keys
+            if isinstance(message, AIMessage) and not self.streams and _key_of(message) in self._shown_keys
         ]
         text = "".join(answer.text for answer in answers)
         return text, [part for answer in answers for part in _parts_after_text(answer)]
 
     def forget(self, keys: set[str]) -> None:
         """Forgets the keys of a reply that was withdrawn."""
-        self._keys -= keys
+        self._shown_keys -= keys
 
     def is_open(self, call: str) -> bool:
         return call in self._open_calls
 
     def open_calls(self, name: str, arguments: Any) -> list[str]:
         """Returns the ids of the shown calls that have this name and these arguments, and no result yet."""
-        wanted = digest([name, displayable(arguments)])
-        return [id for id, hash in self._open_calls.items() if hash == wanted]
+        expected_hash = digest([name, displayable(arguments)])
+        return [id for id, hash in self._open_calls.items() if hash == expected_hash]
 
-    def _of_answer(self, message: AIMessage, is_reply: bool) -> Output:
-        output = Output(keys=self._note(_key_of(message)))
+    def _answer_output(self, message: AIMessage, is_reply: bool) -> Output:
+        output = Output(keys=self._mark_shown(_key_of(message)))
         # A node may copy a model's text into a message of its own.
-        if self.streams and not is_reply and f"text {digest(str(message.text))}" not in self._keys:
+        if self.streams and not is_reply and f"text {digest(str(message.text))}" not in self._shown_keys:
             output.parts += content_parts(message, Phases()) + _parts_after_text(message)
         for call in message.tool_calls:
             id = call["id"] or ""
@@ -178,15 +175,15 @@ class View:
             output.calls[id] = digest([name, arguments])
         return output
 
-    def _of_result(self, message: ToolMessage) -> Output:
+    def _tool_result_output(self, message: ToolMessage) -> Output:
         call = message.tool_call_id
         content = without_files(displayable(message.content))
         part: ToolResultPart = {"type": "tool_result", "call": call}
         part["error" if message.status == "error" else "output"] = content
-        return Output([] if call in self.denied else [part], self._note(_key_of(message)), {call: None})
+        return Output([] if call in self.denied else [part], self._mark_shown(_key_of(message)), {call: None})
 
-    def _note(self, *keys: str) -> list[str]:
-        self._keys.update(keys)
+    def _mark_shown(self, *keys: str) -> list[str]:
+        self._shown_keys.update(keys)
         return list(keys)
 
 
@@ -198,9 +195,9 @@ def content_parts(message: BaseMessage, phases: Phases) -> list[WorkerPart]:
     """Returns the text and reasoning of a message or of a message chunk."""
     blocks: list[Any] = message.content_blocks
     parts: list[WorkerPart] = []
-    for place, block in enumerate(blocks):
+    for position, block in enumerate(blocks):
         kind = block["type"]
-        index = block.get("index", place)
+        index = block.get("index", position)
         if kind in ("text", "refusal"):
             phases.begin(index, block.get("phase"))
             parts += phases.text(index, block.get(kind))

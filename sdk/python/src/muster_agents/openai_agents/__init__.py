@@ -30,22 +30,21 @@ from .._shared.errors import make_fatal
 from .._worker.task import Respondent, Task
 from ._memory import Memory
 from ._recorder import Recorder
-from ._refusals import refuse_agents, refuse_options
 from ._steps import Steps
+from ._unsupported import refuse_agents, refuse_options
 
 __all__ = ["ModelUsage", "run"]
 
 # Another try would replay the same guardrail verdict or the same turns, so these errors are fatal.
-_FINAL_ERRORS = (
+_FATAL_ERRORS = (
     InputGuardrailTripwireTriggered,
     MaxTurnsExceeded,
     OutputGuardrailTripwireTriggered,
     ToolInputGuardrailTripwireTriggered,
     ToolOutputGuardrailTripwireTriggered,
 )
-# Only the SDK's error message shows that a response reached the token limit, or that the provider rejected
-# it.
-_FINAL_MESSAGES = ("`response.incomplete`", "finish_reason='length'", *PERMANENT_CODES)
+# Only the SDK's error message shows that a response reached the token limit, or that the provider rejected it.
+_FATAL_MESSAGES = ("`response.incomplete`", "finish_reason='length'", *PERMANENT_CODES)
 
 
 async def run(
@@ -79,8 +78,8 @@ async def run(
     With `steering=True`, messages that the user sends while the task is running are added to the next model request.
     """
     options = {"context": task, **options}
-    given = options.pop("run_config", None)
-    config = given if isinstance(given, RunConfig) else RunConfig(**(given or {}))
+    run_config = options.pop("run_config", None)
+    config = run_config if isinstance(run_config, RunConfig) else RunConfig(**(run_config or {}))
     steps = Steps(task, options["context"], [agent.name, input])
     if not steps.began_in_checkpoint:
         refuse_options(options, config, has_input=input is not None)
@@ -91,24 +90,26 @@ async def run(
     if steps.began_in_checkpoint or steps.is_inside_step:
         memory = None
 
-    asked = approver or current_approver.get()
-    recorder = Recorder(steps, asked, config, steering=steering)
+    chosen_approver = approver or current_approver.get()
+    recorder = Recorder(steps, chosen_approver, config, steering=steering)
     try:
-        with metering(task._attempt, cost), approving(asked, was_ignored=not approver):
-            return await _answer(recorder, agent, input, Memory(task, memory, agent), use_last_agent, options)
+        with metering(task._attempt, cost), approving(chosen_approver, was_ignored=not approver):
+            return await _run_with_memory(
+                recorder, agent, input, Memory(task, memory, agent), use_last_agent, options
+            )
     except Exception as error:
         messages = [str(cause) for cause in causes_of(error) if isinstance(cause, ModelBehaviorError)]
-        if any(final in message for message in messages for final in _FINAL_MESSAGES):
+        if any(fatal_message in message for message in messages for fatal_message in _FATAL_MESSAGES):
             make_fatal(error)
         decide_retry(error, lambda cause: isinstance(cause, OpenAIError))
         raise
     finally:
         # The SDK closes only a provider that it has made itself.
-        if not isinstance(given, RunConfig) and "model_provider" not in (given or {}):
+        if not isinstance(run_config, RunConfig) and "model_provider" not in (run_config or {}):
             await config.model_provider.aclose()
 
 
-async def _answer(
+async def _run_with_memory(
     recorder: Recorder,
     agent: Agent[Any],
     input: str | list[TResponseInputItem] | None,
@@ -117,28 +118,31 @@ async def _answer(
     options: dict[str, Any],
 ) -> Any:
     await memory.read()
-    first = memory.last_agent() if use_last_agent else agent
-    if first is not agent:
-        # A handoff in an earlier turn must not bypass the input guardrails of the agent that the caller
-        # passed.
+    first_agent = memory.last_agent() if use_last_agent else agent
+    if first_agent is not agent:
+        # A handoff in an earlier turn must not bypass the input guardrails of the agent that the caller passed.
         recorder.add_input_guardrails(
-            [it for it in agent.input_guardrails if it not in first.input_guardrails]
+            [
+                guardrail
+                for guardrail in agent.input_guardrails
+                if guardrail not in first_agent.input_guardrails
+            ]
         )
 
     if options.get("auto_previous_response_id"):
         options["previous_response_id"] = options.get("previous_response_id") or memory.continue_response()
     if input is None:
         input = await memory.with_history(
-            File.suits_responses if recorder.uses_responses(first) else File.suits_openai
+            File.suits_responses if recorder.uses_responses(first_agent) else File.suits_openai
         )
     else:
         input = await memory.with_input(input)
 
     try:
-        result = await recorder.run(Runner.run, first, input, options)
-    except _FINAL_ERRORS as error:
+        result = await recorder.run(Runner.run, first_agent, input, options)
+    except _FATAL_ERRORS as error:
         if isinstance(error, InputGuardrailTripwireTriggered):
-            memory.keep_without_message()
+            memory.save_without_message()
         make_fatal(error)
         raise
     except (ModelBehaviorError, ModelRefusalError) as error:
@@ -148,7 +152,7 @@ async def _answer(
         raise
 
     await recorder.view.show_end(result)
-    memory.keep(
+    memory.save(
         result,
         recorder.items_of(result),
         recorder.original_of(result.last_agent),

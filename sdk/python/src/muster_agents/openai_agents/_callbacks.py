@@ -9,28 +9,26 @@ from agents import Agent
 from agents.lifecycle import AgentHooksBase, RunHooksBase
 
 from .._shared.errors import Fatal
-from ._context import Snapshot
-from ._steps import Steps, as_json, call, is_recordable
+from ._context_changes import Snapshot
+from ._steps import Steps, as_json, call_maybe_async, is_recordable
 
 Guardrail = TypeVar("Guardrail")
 
 
 def recorded_guardrails(steps: Steps, guardrails: list[Guardrail] | None) -> list[Guardrail]:
-    """Makes each guardrail a step, because a guardrail often asks a model, which might decide otherwise in a
-    replay.
-    """
-    return [_recorded_guardrail(steps, guardrail, place) for place, guardrail in enumerate(guardrails or [])]
+    """Makes each guardrail a step, because a guardrail often asks a model, which might decide otherwise in a replay."""
+    return [_recorded_guardrail(steps, guardrail, index) for index, guardrail in enumerate(guardrails or [])]
 
 
-def _recorded_guardrail(steps: Steps, original: Any, place: int) -> Any:
+def _recorded_guardrail(steps: Steps, original: Any, index: int) -> Any:
     async def check(*args: Any) -> Any:
-        verdict = copy.copy(await call(original.guardrail_function, *args))
+        verdict = copy.copy(await call_maybe_async(original.guardrail_function, *args))
         if not is_recordable(verdict.output_info):
             verdict.output_info = as_json(verdict.output_info)
         return verdict
 
     def id_of(first: Any, *_: Any) -> object:
-        return place, _call_id(getattr(first, "context", None))
+        return index, _call_id(getattr(first, "context", None))
 
     guardrail = copy.copy(original)
     guardrail.name = original.get_name()
@@ -46,24 +44,25 @@ def recorded_hooks(steps: Steps, original: Any) -> Any:
     if not isinstance(original, RunHooksBase | AgentHooksBase) or steps.began_in_checkpoint:
         return original
 
-    is_of_run = isinstance(original, RunHooksBase)
-    base: type = RunHooksBase if is_of_run else AgentHooksBase
+    is_run_hooks = isinstance(original, RunHooksBase)
+    base: type = RunHooksBase if is_run_hooks else AgentHooksBase
     hooks = copy.copy(original)
     for name, default in vars(base).items():
         if not name.startswith("on_"):
             continue
         method = getattr(original, name)
         if getattr(method, "__func__", None) is not default:
-            label = f"{'run' if is_of_run else 'agent'} hook {name}"
+            label = f"{'run' if is_run_hooks else 'agent'} hook {name}"
             vars(hooks)[name] = steps.callback(label, functools.partial(_call_hook, label, method), _call_id)
     return hooks
 
 
 async def _call_hook(label: str, hook: Callable[..., Any], /, *args: Any, **kwargs: Any) -> None:
-    before = Snapshot([given for given in (*args, *kwargs.values()) if isinstance(given, Agent | list)])
-    await call(hook, *args, **kwargs)
-    # If the hooks are a dataclass, the snapshot reaches them through their agent. They may change their own
-    # fields.
+    before = Snapshot(
+        [argument for argument in (*args, *kwargs.values()) if isinstance(argument, Agent | list)]
+    )
+    await call_maybe_async(hook, *args, **kwargs)
+    # If the hooks are a dataclass, the snapshot reaches them through their agent. They may change their own fields.
     if any("hooks" not in path[:-1] for _, path, _ in before.changes()):
         raise Fatal(
             f"the {label} changed one of its arguments (an agent or a list). A replay skips hooks, so "

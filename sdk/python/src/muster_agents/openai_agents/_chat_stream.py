@@ -1,5 +1,4 @@
-"""Observes the chunks of a chat completion, because the SDK does not pass on their finish reason and early
-usage.
+"""Observes the chunks of a chat completion, because the SDK does not pass on their finish reason and early usage.
 
 All chat models pass their chunks to one function of the SDK, including LiteLLM's models and those inside an
 application's own model class. This module wraps that function. Outside a recorded request, it behaves as
@@ -16,7 +15,7 @@ from agents.models.chatcmpl_stream_handler import ChatCmplStreamHandler
 from .._frameworks.model_usage import ModelUsage, openai_usage
 
 
-class Observed:
+class ObservedResponse:
     """The usage and finish reason that a model has sent for a request so far."""
 
     # This is reset to None once the usage has been reported.
@@ -27,13 +26,13 @@ class Observed:
         self.usage = usage or self.usage
 
 
-_current: ContextVar[Observed | None] = ContextVar("muster_observed_request", default=None)
+_current: ContextVar[ObservedResponse | None] = ContextVar("muster_observed_request", default=None)
 _handle_stream = vars(ChatCmplStreamHandler)["handle_stream"].__func__
 
 
 @contextmanager
-def observing() -> Iterator[Observed]:
-    observed = Observed()
+def observing() -> Iterator[ObservedResponse]:
+    observed = ObservedResponse()
     token = _current.set(observed)
     try:
         yield observed
@@ -43,7 +42,7 @@ def observing() -> Iterator[Observed]:
             _current.reset(token)
 
 
-async def _chunks(stream: AsyncIterator[Any], observed: Observed) -> AsyncIterator[Any]:
+async def _chunks(stream: AsyncIterator[Any], observed: ObservedResponse) -> AsyncIterator[Any]:
     async for chunk in stream:
         observed.update(openai_usage(getattr(chunk, "usage", None)))
         if chunk.choices:

@@ -8,7 +8,7 @@ from typing import Any
 from agents import Agent, InputGuardrailTripwireTriggered, ItemHelpers, RunResult
 
 from .._attempt.attempt import log
-from .._frameworks.kept_files import KeptFiles, KeptState
+from .._frameworks.state_files import SavedState, StateFiles
 from .._messages.exchanges import NO_MESSAGE, Exchange
 from .._messages.files import File
 from .._messages.history import History, without_message
@@ -17,10 +17,10 @@ from .._operations.task_files import read_turns
 from .._shared.documents import Turn
 from .._shared.values import Object, as_text
 from .._worker.task import Task
-from ._refusals import reachable
+from ._unsupported import reachable_agents
 
 
-class _State(KeptState, total=False):
+class _State(SavedState, total=False):
     items: list[Any]  # The conversation, from `to_input_list()`.
     agent: str  # The name of the agent that answered.
     namesake: int | None  # That agent's index among the agents of that name.
@@ -29,9 +29,7 @@ class _State(KeptState, total=False):
 
 
 class Memory:
-    """If `name` is None, nothing is saved, and the agent receives the conversation as the task streams have
-    it.
-    """
+    """If `name` is None, nothing is saved, and the agent receives the conversation as the task streams have it."""
 
     def __init__(self, task: Task, name: str | None, agent: Agent[Any]) -> None:
         self._task = task
@@ -40,15 +38,15 @@ class Memory:
         self._state: _State = {}
         self._items: list[Any] = []
         # How many of the items this run does not have to send, because OpenAI already has them.
-        self._sent = 0
+        self._sent_count = 0
         # The turns since the saved items, including this turn.
         self._turns: list[Turn] = []
         # Decides which files the model accepts.
-        self._suits: Callable[[File], bool] = File.suits_openai
+        self._accepts_file: Callable[[File], bool] = File.suits_openai
 
     @functools.cached_property
-    def _files(self) -> KeptFiles:
-        return KeptFiles(self._task._attempt, _file, lambda text: {"type": "input_text", "text": text})
+    def _files(self) -> StateFiles:
+        return StateFiles(self._task._attempt, _file_item, lambda text: {"type": "input_text", "text": text})
 
     async def read(self) -> None:
         if self._name is not None:
@@ -60,10 +58,10 @@ class Memory:
             return self._agent
 
         name = self._state["agent"]
-        place = self._state["namesake"]
-        namesakes = self._named(name)
-        if place is not None and place < len(namesakes):
-            return namesakes[place]
+        index = self._state["namesake"]
+        same_named = self._agents_named(name)
+        if index is not None and index < len(same_named):
+            return same_named[index]
 
         log.warning(
             "task %s: the OpenAI agent %r was active at the end of the previous turn, but is no longer "
@@ -75,10 +73,8 @@ class Memory:
         return self._agent
 
     def continue_response(self) -> str | None:
-        """Returns the id of the response for OpenAI to continue. The input then omits the items up to that
-        response.
-        """
-        self._sent = self._state.get("sent", 0)
+        """Returns the id of the response for OpenAI to continue. The input then omits the items up to that response."""
+        self._sent_count = self._state.get("sent", 0)
         return self._state.get("response_id")
 
     async def with_input(self, input: str | list[Any]) -> str | list[Any]:
@@ -90,51 +86,53 @@ class Memory:
         self._turns = await read_turns(
             self._task._attempt, self._files.attachments, after=self._state.get("upto")
         )
-        self._suits = suits
+        self._accepts_file = suits
         return [*await self._unsent(), *self._items_of(_without_rejected(self._turns))]
 
     async def _unsent(self) -> list[Any]:
         await self._files.load(self._state)
-        return self._files.restored(self._items[self._sent :])
+        return self._files.restored(self._items[self._sent_count :])
 
-    def _keep(self, state: _State, items: list[Any], name: str) -> None:
-        self._task.keep({**state, "items": self._files.stripped(items), **self._files.field()}, name)
+    def _save_items(self, state: _State, items: list[Any], name: str) -> None:
+        self._task.keep({**state, "items": self._files.stripped(items), **self._files.state_fields()}, name)
 
-    def keep(
+    def save(
         self, result: RunResult, run_items: list[Any], last_agent: Agent[Any], has_response_ids: bool
     ) -> None:
         if self._name is None:
             return
-        items = [*self._items[: self._sent], *run_items]
-        places = (place for place, agent in enumerate(self._named(last_agent.name)) if agent is last_agent)
-        state: _State = {"upto": self._task.id, "agent": last_agent.name, "namesake": next(places, None)}
+        items = [*self._items[: self._sent_count], *run_items]
+        indexes = (
+            index for index, agent in enumerate(self._agents_named(last_agent.name)) if agent is last_agent
+        )
+        state: _State = {"upto": self._task.id, "agent": last_agent.name, "namesake": next(indexes, None)}
         if has_response_ids and result.last_response_id and _ends_with_response(result):
             state |= {"response_id": result.last_response_id, "sent": len(items)}
-        self._keep(state, items, self._name)
+        self._save_items(state, items, self._name)
 
-    def keep_without_message(self) -> None:
+    def save_without_message(self) -> None:
         """Saves the memory without a rejected message, in case the handler catches the guardrail's error."""
         if self._name is not None:
             added = self._items_of(_without_rejected(self._turns, is_last_rejected=True))
             if added[-1:] == [{"role": "user", "content": NO_MESSAGE}]:
                 added.pop()
-            self._keep({**self._state, "upto": self._task.id}, [*self._items, *added], self._name)
+            self._save_items({**self._state, "upto": self._task.id}, [*self._items, *added], self._name)
 
-    def _named(self, name: str) -> list[Agent[Any]]:
-        return [agent for agent in reachable(self._agent) if agent.name == name]
+    def _agents_named(self, name: str) -> list[Agent[Any]]:
+        return [agent for agent in reachable_agents(self._agent) if agent.name == name]
 
     def _items_of(self, turns: list[Turn]) -> list[Any]:
-        history = History.of(turns, bool(self._task._attempt.replay.records.older_keys))
-        exchanges = history.exchanges(self._suits)
+        history = History.of(turns, bool(self._task._attempt.replay.records.legacy_keys))
+        exchanges = history.exchanges(self._accepts_file)
         calls = [call for exchange in exchanges for call in exchange.calls]
         # If two calls had the same id, the SDK would send only one of them.
-        kept_ids = {item.get("call_id") for item in self._items}
-        taken = kept_ids | {call.id for call in calls}
-        unused = (id for number in itertools.count() if (id := f"call{number:05}") not in taken)
+        saved_ids = {item.get("call_id") for item in self._items}
+        used_ids = saved_ids | {call.id for call in calls}
+        unused = (id for number in itertools.count() if (id := f"call{number:05}") not in used_ids)
         for call in calls:
-            if call.id in kept_ids:
+            if call.id in saved_ids:
                 call.id = next(unused)
-        return [item for exchange in exchanges for item in _items(exchange)]
+        return [item for exchange in exchanges for item in _exchange_items(exchange)]
 
 
 def _without_rejected(turns: list[Turn], is_last_rejected: bool = False) -> list[Turn]:
@@ -142,12 +140,12 @@ def _without_rejected(turns: list[Turn], is_last_rejected: bool = False) -> list
 
     The guardrail judged all of them together, so they would trip it again in every later turn.
     """
-    kept: list[Turn] = []
+    result_turns: list[Turn] = []
     is_rejected = is_last_rejected
     for turn in reversed(turns):
         is_rejected = _was_rejected(turn) or (is_rejected and _is_unanswered(turn))
-        kept.append(without_message(turn) if is_rejected else turn)
-    return kept[::-1]
+        result_turns.append(without_message(turn) if is_rejected else turn)
+    return result_turns[::-1]
 
 
 def _is_unanswered(turn: Turn) -> bool:
@@ -165,11 +163,11 @@ def _ends_with_response(result: RunResult) -> bool:
     return bool(output and result.new_items) and result.new_items[-1].raw_item == output[-1]
 
 
-def _items(exchange: Exchange) -> Iterator[Any]:
+def _exchange_items(exchange: Exchange) -> Iterator[Any]:
     text = exchange.text
     if exchange.files:
         texts = [{"type": "input_text", "text": text}] if text else []
-        yield {"role": exchange.role, "content": [*texts, *map(_file, exchange.files)]}
+        yield {"role": exchange.role, "content": [*texts, *map(_file_item, exchange.files)]}
     elif not exchange.calls:
         yield {"role": exchange.role, "content": text}
     elif text:
@@ -188,7 +186,7 @@ def _items(exchange: Exchange) -> Iterator[Any]:
         yield {"type": "function_call_output", "call_id": call.id, "output": call.result}
 
 
-def _file(file: File) -> Object:
+def _file_item(file: File) -> Object:
     if file.is_image:
         return {"type": "input_image", "image_url": file.url, "detail": "auto"}
     if file.link:

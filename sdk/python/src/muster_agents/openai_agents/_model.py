@@ -21,12 +21,12 @@ from openai.types.responses import Response
 
 from .._frameworks.model_usage import current_meter, openai_usage
 from .._frameworks.provider_errors import NO_FINISH_REASON
-from .._frameworks.response_parts import CUT_ARGUMENTS, Phases, finish_parts
+from .._frameworks.response_parts import TRUNCATED_ARGUMENTS, Phases, finish_parts
 from .._shared.parts import WorkerPart
 from .._shared.values import Object, without_none
-from ._chat_stream import Observed, observing
+from ._chat_stream import ObservedResponse, observing
 from ._steps import Steps
-from ._usage import name_of, report_response
+from ._usage import model_name_of, report_response
 from ._view import View, citations_in
 
 
@@ -44,7 +44,7 @@ class RecordedModel(Model):
     counts_requests = True
 
     def __init__(self, model: Model, steps: Steps, view: View, name: str | None = None) -> None:
-        self._name = name or name_of(model)
+        self._name = name or model_name_of(model)
         self._model = model
         self._steps = steps
         self._view = view
@@ -52,8 +52,7 @@ class RecordedModel(Model):
         self._has_written = False
 
     def __getattr__(self, name: str) -> Any:
-        # `copy` looks up methods before the object has any attributes, which must not cause endless
-        # recursion.
+        # `copy` looks up methods before the object has any attributes, which must not cause endless recursion.
         return getattr(object.__getattribute__(self, "_model"), name)
 
     def get_default_model_settings(self) -> ModelSettings | None:
@@ -78,8 +77,8 @@ class RecordedModel(Model):
         view = self._view
         self._has_written = False
         await view.show_open_results(request["input"])
-        ask = self._ask if view.is_hidden else self._stream
-        recorded = await self._steps.run("model", lambda: self._counted(ask, request))
+        send = self._request_hidden if view.is_hidden else self._request_streamed
+        recorded = await self._steps.run("model", lambda: self._metered(send, request))
         view.withheld_text = recorded.get("withheld", "")
         view.withheld_parts = recorded.get("withheld_parts", [])
         view.open_calls.update(recorded.get("shown", ()))
@@ -92,19 +91,21 @@ class RecordedModel(Model):
             recorded.get("raw_usage"),
         )
 
-    async def _counted(self, ask: Callable[[Object, Observed], Awaitable[Object]], request: Object) -> Object:
+    async def _metered(
+        self, send: Callable[[Object, ObservedResponse], Awaitable[Object]], request: Object
+    ) -> Object:
         meter = current_meter.get()
         await meter.acquire()
         try:
             with observing() as observed:
-                return await ask(request, observed)
+                return await send(request, observed)
         except (Exception, asyncio.CancelledError) as error:
             # The SDK's error has the usage of a response that failed or reached its token limit.
             observed.update(openai_usage(getattr(error, "_terminal_usage", None)))
             await meter.report(self._name, observed.usage)
             raise
 
-    async def _ask(self, request: Object, observed: Observed) -> Object:
+    async def _request_hidden(self, request: Object, observed: ObservedResponse) -> Object:
         response = await self._model.get_response(**request)
         await report_response(current_meter.get(), self._name, openai_usage(response.usage))
         return without_none(
@@ -115,7 +116,7 @@ class RecordedModel(Model):
             raw_usage=response.raw_usage,
         )
 
-    async def _stream(self, request: Object, observed: Observed) -> Object:
+    async def _request_streamed(self, request: Object, observed: ObservedResponse) -> Object:
         view = self._view
         # The run continues, so the withheld text was not the final answer, and can be written now.
         await self._write([{"type": "text", "text": view.withheld_text}, *view.withheld_parts])
@@ -125,13 +126,13 @@ class RecordedModel(Model):
         await report_response(current_meter.get(), self._name, billed)
 
         output = _dumped(items)
-        ending = finish_parts(observed.finish_reason)
+        finish_markers = finish_parts(observed.finish_reason)
         calls = [item for item in output if item["type"] == "function_call"]
-        if ending and calls and calls[-1].get("arguments", "") in ("", "{}"):
-            calls[-1]["arguments"] = CUT_ARGUMENTS
+        if finish_markers and calls and calls[-1].get("arguments", "") in ("", "{}"):
+            calls[-1]["arguments"] = TRUNCATED_ARGUMENTS
 
         withheld = "".join(ItemHelpers.extract_text(item) or "" for item in items) if view.may_reject else ""
-        parts = citations_in(output) + ([] if calls else ending)
+        parts = citations_in(output) + ([] if calls else finish_markers)
         if calls or not withheld:
             await self._write([{"type": "text", "text": withheld}, *parts])
             withheld = ""
@@ -153,7 +154,7 @@ class RecordedModel(Model):
             shown=await view.show_output(output, request["tools"]) or None,
         )
 
-    async def _read_stream(self, request: Object, observed: Observed) -> tuple[Response, list[Any]]:
+    async def _read_stream(self, request: Object, observed: ObservedResponse) -> tuple[Response, list[Any]]:
         """Streams text and reasoning as they arrive. Returns the response and its items."""
         response = None
         items = []

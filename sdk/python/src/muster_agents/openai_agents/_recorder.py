@@ -1,6 +1,4 @@
-"""Copies the agents of an OpenAI Agents SDK run, and wraps their models, tools and callbacks so that each is
-a step.
-"""
+"""Copies the agents of an OpenAI Agents SDK run, and wraps their models, tools and callbacks so that each is a step."""
 
 import copy
 import dataclasses
@@ -33,24 +31,24 @@ from .._shared.values import Object
 from .._worker.task import Respondent
 from ._callbacks import recorded_guardrails, recorded_hooks
 from ._model import RecordedModel, RecordedProvider
-from ._refusals import STORE_OPTIONS, target_of
 from ._steering import Steering
-from ._steps import Steps, as_json, call
+from ._steps import Steps, as_json, call_maybe_async
 from ._tools import Tools
+from ._unsupported import STORE_OPTIONS, handoff_target
 from ._usage import MeteringHooks
 from ._view import View, arguments_of
 
 # The calling recorder, while an agent that is used as a tool begins its run.
-_calling: ContextVar["Recorder | None"] = ContextVar("muster_calling_recorder", default=None)
+_calling_recorder: ContextVar["Recorder | None"] = ContextVar("muster_calling_recorder", default=None)
 
 
 @contextmanager
 def _called_by(recorder: "Recorder | None") -> Iterator[None]:
-    token = _calling.set(recorder)
+    token = _calling_recorder.set(recorder)
     try:
         yield
     finally:
-        _calling.reset(token)
+        _calling_recorder.reset(token)
 
 
 class Recorder:
@@ -90,9 +88,9 @@ class Recorder:
         self, runner: Callable[..., Awaitable[RunResult]], original: Agent[Any], input: Any, options: Object
     ) -> RunResult:
         """Runs an agent to its end, and asks for each approval."""
-        _Runner.install()
-        agent = self._agent(original)
-        options = self._options(options)
+        _RecordingRunner.install()
+        agent = self._recorded_agent(original)
+        options = self._recorded_options(options)
         if self._steering:
             options["run_config"] = self._steering.configure(agent, options)
 
@@ -123,34 +121,38 @@ class Recorder:
         """Returns a run's input and new items, including its steering messages."""
         items = result.to_input_list()
         input_length = 1 if isinstance(result.input, str) else len(result.input)
-        return self._steering.inserted(items, input_length) if self._steering else items
+        return self._steering.insert_messages(items, input_length) if self._steering else items
 
     def nested(self, agent: Agent[Any], options: Object) -> "Recorder":
         steps = Steps(self.steps.task, options.get("context"), agent.name, self.steps)
         return Recorder(steps, self._approver, options.get("run_config") or self._config, is_nested=True)
 
-    def _options(self, options: Object) -> Object:
+    def _recorded_options(self, options: Object) -> Object:
         # A model name stays a name, because the SDK derives the default settings from it.
         config = dataclasses.replace(
             self._config,
-            model=self._model(self._config.model),
+            model=self._recorded_model(self._config.model),
             model_provider=RecordedProvider(self._config.model_provider, self.steps, self.view),
             input_guardrails=recorded_guardrails(self.steps, self._input_guardrails),
             output_guardrails=recorded_guardrails(self.steps, self._config.output_guardrails),
         )
-        handlers = {kind: it for kind, it in (options.get("error_handlers") or {}).items() if it}
+        handlers = {
+            kind: handler for kind, handler in (options.get("error_handlers") or {}).items() if handler
+        }
         self._handles_invalid_output = "invalid_final_output" in handlers
         return {
             **options,
             "run_config": config,
             "hooks": recorded_hooks(self.steps, options.get("hooks")),
-            "error_handlers": {kind: self._error_handler(kind, it) for kind, it in handlers.items()},
+            "error_handlers": {
+                kind: self._error_handler(kind, handler) for kind, handler in handlers.items()
+            },
         }
 
     def _error_handler(self, kind: str, original: Callable[..., Any]) -> Callable[..., Any]:
         async def handle(data: Any) -> Any:
             self.view.has_handled_error = True
-            return await call(self.steps.callback(f"error handler {kind}", original), data)
+            return await call_maybe_async(self.steps.callback(f"error handler {kind}", original), data)
 
         return handle
 
@@ -163,8 +165,8 @@ class Recorder:
                 "as_tool(): on_stream, " + ", ".join(STORE_OPTIONS)
             )
 
-        is_as_before = self.steps.began_in_checkpoint
-        arguments = (item.arguments or "{}") if is_as_before else arguments_of(as_json(item.raw_item))
+        is_legacy = self.steps.began_in_checkpoint
+        arguments = (item.arguments or "{}") if is_legacy else arguments_of(as_json(item.raw_item))
         id = str(item.call_id)
         prompt = f"Run {item.name} with {arguments}?"
         shown_call = None if self.view.is_hidden else id
@@ -175,10 +177,10 @@ class Recorder:
             await self.view.show_denial(id)
         return is_approved, reason
 
-    def _model(self, model: str | Model | None) -> str | Model | None:
+    def _recorded_model(self, model: str | Model | None) -> str | Model | None:
         return RecordedModel(model, self.steps, self.view) if isinstance(model, Model) else model
 
-    def _agent(self, original: Agent[Any]) -> Agent[Any]:
+    def _recorded_agent(self, original: Agent[Any]) -> Agent[Any]:
         if id(original) in self._copies:
             return self._copies[id(original)][1]
 
@@ -193,13 +195,14 @@ class Recorder:
             return [self._tools.recorded(tool) for tool in await type(agent).get_all_tools(agent, context)]
 
         vars(agent)["get_all_tools"] = get_all_tools
-        agent.model = self._model(agent.model)
+        agent.model = self._recorded_model(agent.model)
         agent.hooks = recorded_hooks(self.steps, agent.hooks)
         agent.input_guardrails = recorded_guardrails(self.steps, agent.input_guardrails)
         agent.output_guardrails = recorded_guardrails(self.steps, agent.output_guardrails)
         agent.tools = [self._tools.recorded(tool) for tool in agent.tools]
         agent.handoffs = [
-            self._agent(to) if isinstance(to, Agent) else self._handoff(to) for to in agent.handoffs
+            self._recorded_agent(handoff) if isinstance(handoff, Agent) else self._recorded_handoff(handoff)
+            for handoff in agent.handoffs
         ]
         return agent
 
@@ -207,8 +210,8 @@ class Recorder:
         may_replace = self._handles_invalid_output and agent.output_type not in (None, str)
         return bool(self._config.output_guardrails or agent.output_guardrails or may_replace)
 
-    def _handoff(self, original: Handoff[Any, Any]) -> Handoff[Any, Any]:
-        target = target_of(original)
+    def _recorded_handoff(self, original: Handoff[Any, Any]) -> Handoff[Any, Any]:
+        target = handoff_target(original)
 
         async def invoke_as_step(context: RunContextWrapper[Any], arguments: str) -> None:
             if await original.on_invoke_handoff(context, arguments) is not target:
@@ -221,13 +224,13 @@ class Recorder:
         async def invoke(context: RunContextWrapper[Any], arguments: str) -> Agent[Any]:
             if not target:
                 # An agent cannot be stored in a record, so a replay has to run the choice again.
-                return self._agent(await original.on_invoke_handoff(context, arguments))
+                return self._recorded_agent(await original.on_invoke_handoff(context, arguments))
             await self.steps.callback(f"handoff {original.tool_name}", invoke_as_step)(context, arguments)
-            return self._agent(target)
+            return self._recorded_agent(target)
 
         handoff = dataclasses.replace(original, on_invoke_handoff=invoke)
         if target:
-            handoff._agent_ref = weakref.ref(self._agent(target))
+            handoff._agent_ref = weakref.ref(self._recorded_agent(target))
         return handoff
 
     async def _invoke(self, tool: FunctionTool, context: ToolContext[Any], arguments: str) -> Any:
@@ -237,15 +240,15 @@ class Recorder:
             return await tool.on_invoke_tool(context, arguments)
 
     def _began_unrecorded(self) -> bool:
-        """Returns whether an older release began this agent tool, which it ran as one step without model
-        steps.
-        """
+        """Returns whether an older release began this agent tool, which it ran as one step without model steps."""
         attempt = self.steps.task._attempt
-        inside = attempt.replay.records.inside(attempt.scope().key) if self.steps.began_in_checkpoint else []
+        inside = (
+            attempt.replay.records.children_of(attempt.scope().key) if self.steps.began_in_checkpoint else []
+        )
         return bool(inside) and all(record["name"] != "model" for record in inside)
 
 
-class _Runner(AgentRunner):
+class _RecordingRunner(AgentRunner):
     """Records an agent that is used as a tool. Only the SDK's default runner can intercept that agent's run."""
 
     def __init__(self, inner: AgentRunner) -> None:
@@ -257,10 +260,9 @@ class _Runner(AgentRunner):
             set_default_agent_runner(cls(runner))
 
     async def run(self, starting_agent: Agent[Any], input: Any, **options: Any) -> RunResult:
-        caller = _calling.get()
+        caller = _calling_recorder.get()
         with _called_by(None):
-            # A replay would add to a history outside Muster a second time, so such a run stays inside the
-            # tool's step.
+            # A replay would add to a history outside Muster a second time, so such a run stays inside the tool's step.
             if not caller or any(options.get(name) is not None for name in STORE_OPTIONS):
                 return await self._inner.run(starting_agent, input, **_metered(options))
             recorder = caller.nested(starting_agent, options)
@@ -276,9 +278,7 @@ class _Runner(AgentRunner):
 
 
 def _metered(options: Object) -> Object:
-    """Adds usage counting to a run that begins inside a recorded run, but has no steps that count its
-    requests.
-    """
+    """Adds usage counting to a run that begins inside a recorded run, but has no steps that count its requests."""
     meter = current_meter.get(None)
     config = options.get("run_config")
     is_recorded = isinstance(getattr(config, "model_provider", None), RecordedProvider)

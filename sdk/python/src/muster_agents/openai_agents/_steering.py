@@ -13,7 +13,7 @@ from agents.run import CallModelData, ModelInputData
 
 from .._frameworks.steering import STEERING_STEP, take_steering
 from .._shared.values import Object
-from ._steps import Steps, call
+from ._steps import Steps, call_maybe_async
 from ._view import View
 
 _SERVER_HISTORY_OPTIONS = ("auto_previous_response_id", "previous_response_id", "conversation_id")
@@ -82,17 +82,17 @@ class Steering:
                 self._messages.append(_Message(text, [_Anchor.at_end(items)]))
 
             if not sends_only_new_items:
-                request.input = self.inserted(items, len(items))
+                request.input = self.insert_messages(items, len(items))
             elif text:
                 request.input = [*items, _user_item(text)]
 
             if config.call_model_input_filter:
-                request = await call(config.call_model_input_filter, data)
+                request = await call_maybe_async(config.call_model_input_filter, data)
             return request
 
         return dataclasses.replace(config, call_model_input_filter=add_messages)
 
-    def inserted(self, items: list[Any], fallback: int) -> list[Any]:
+    def insert_messages(self, items: list[Any], fallback: int) -> list[Any]:
         """Returns the items with all messages so far. A message whose anchor is gone moves to the index `fallback`."""
         by_index: defaultdict[int, list[Any]] = defaultdict(list)
         index = 0

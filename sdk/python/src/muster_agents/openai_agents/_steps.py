@@ -1,6 +1,4 @@
-"""Runs the parts of one OpenAI Agents SDK run as steps, and records the changes that they make to its
-context.
-"""
+"""Runs the parts of one OpenAI Agents SDK run as steps, and records the changes that they make to its context."""
 
 import functools
 import inspect
@@ -12,14 +10,14 @@ from agents import RunContextWrapper
 from pydantic_core import to_jsonable_python
 
 from .._replay.records import is_finished
-from .._replay.results import Declared, encode_result
+from .._replay.results import DeclaredType, encode_result
 from .._shared.errors import Fatal
 from .._shared.values import Object, digest
 from .._worker.task import Task
-from ._context import Change, Snapshot, apply
+from ._context_changes import Change, Snapshot, apply
 
 # If a step records more than its result, the result is stored under this key.
-_RESULT = "$result"
+_RESULT_KEY = "$result"
 # The longest wait for recorded steps to be replayed. A step that a deployment has removed never is.
 _REPLAY_SECONDS_MAX = 1
 
@@ -30,13 +28,13 @@ def as_json(value: Any) -> Any:
 
 def is_recordable(value: Any) -> bool:
     try:
-        encode_result("a value", value, Declared(is_exact=True))
+        encode_result("a value", value, DeclaredType(is_exact=True))
     except Fatal:
         return False
     return True
 
 
-async def call(function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+async def call_maybe_async(function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
     """Calls a function as the SDK does, which runs a synchronous function directly in the event loop."""
     result = function(*args, **kwargs)
     return await result if inspect.isawaitable(result) else result
@@ -63,14 +61,13 @@ class Steps:
             )
 
         self.last_error: Exception | None = None
-        # The SDK passes most errors to the model as text. These errors must end the run and the runs of its
-        # callers.
+        # The SDK passes most errors to the model as text. These errors must end the run and the runs of its callers.
         self._fatal_errors: list[Fatal] = caller._fatal_errors if caller else []
         context = context.context if isinstance(context, RunContextWrapper) else context
         self._context = None if isinstance(context, Task) or self.began_in_checkpoint else context
-        self._run = replay.next_key(self._scope, f"run:{digest(as_json(subject))}")
+        self._run_key = replay.next_key(self._scope, f"run:{digest(as_json(subject))}")
         self._counts: Counter[tuple[str, object]] = Counter()
-        finished = filter(is_finished, replay.records.inside(self._scope.key))
+        finished = filter(is_finished, replay.records.children_of(self._scope.key))
         self._last_recorded_order = max((record.get("order", 0) for record in finished), default=0)
 
     def fatal(self, message: str) -> Fatal:
@@ -83,13 +80,13 @@ class Steps:
             raise self._fatal_errors[0]
 
     async def run(
-        self, name: str, work: Callable[[], Awaitable[Any]], id: object = None, notes: Object | None = None
+        self, name: str, work: Callable[[], Awaitable[Any]], id: object = None, extras: Object | None = None
     ) -> Any:
         """Runs `work` as a step. `id` distinguishes parallel steps with the same name.
 
         Whatever `work` adds to `extras` is recorded with the result, and is restored in a replay.
         """
-        notes = {} if notes is None else notes
+        extras = {} if extras is None else extras
         has_run = False
 
         async def perform(*_identity: object) -> Object:
@@ -100,26 +97,26 @@ class Steps:
             result = await work()
             self.raise_if_fatal()
             if changes := list(before.changes()):
-                notes["changes"] = self._checked(name, changes)
-            recorded: Object = {_RESULT: result, **notes} if notes or _has_notes(result) else result
+                extras["changes"] = self._checked_changes(name, changes)
+            recorded: Object = {_RESULT_KEY: result, **extras} if extras or _has_extras(result) else result
             return recorded
 
         self.raise_if_fatal()
         self._counts[name, id] += 1
         try:
-            recorded = await self.task.step(name, perform, self._run, id, self._counts[name, id])
+            recorded = await self.task.step(name, perform, self._run_key, id, self._counts[name, id])
         except Exception as error:
             self.last_error = error
             if isinstance(error, Fatal):
                 self._fatal_errors.append(error)
             raise
 
-        if not _has_notes(recorded):
+        if not _has_extras(recorded):
             return recorded
         if not has_run:
             self._apply(name, recorded.get("changes", []))
-        notes.update(recorded)
-        return notes.pop(_RESULT)
+        extras.update(recorded)
+        return extras.pop(_RESULT_KEY)
 
     def callback(self, name: str, function: Any, id_of: Callable[..., object] | None = None) -> Any:
         """Wraps a function so that each call is a step. A value that is not a function is returned unchanged."""
@@ -128,22 +125,20 @@ class Steps:
 
         @functools.wraps(function, updated=())
         async def recorded(*args: Any, **kwargs: Any) -> Any:
-            work = functools.partial(call, function, *args, **kwargs)
+            work = functools.partial(call_maybe_async, function, *args, **kwargs)
             return await self.run(name, work, id_of and id_of(*args, **kwargs))
 
         return recorded
 
     async def _await_recorded_changes(self) -> None:
-        """Waits until recorded parallel steps have been replayed, so that their changes cannot overwrite this
-        step's.
-        """
+        """Waits until recorded parallel steps are replayed, so that their changes cannot overwrite this step's."""
         if self._context is not None:
             await self.task._attempt.changed.until(
                 lambda: self._scope.last_order >= self._last_recorded_order, _REPLAY_SECONDS_MAX
             )
             self._last_recorded_order = 0
 
-    def _checked(self, name: str, changes: list[Change]) -> list[Change]:
+    def _checked_changes(self, name: str, changes: list[Change]) -> list[Change]:
         for _, path, value in changes:
             if not is_recordable([path, value]):
                 raise Fatal(
@@ -166,8 +161,8 @@ class Steps:
                 raise self.fatal(message) from error
 
 
-def _has_notes(recorded: Any) -> bool:
-    return isinstance(recorded, dict) and _RESULT in recorded
+def _has_extras(recorded: Any) -> bool:
+    return isinstance(recorded, dict) and _RESULT_KEY in recorded
 
 
 def _dotted(path: list[Any]) -> str:

@@ -1,6 +1,4 @@
-"""Wraps the tools of the OpenAI Agents SDK, so that each call is a step. Hosted tools run inside the model
-request.
-"""
+"""Wraps the tools of the OpenAI Agents SDK, so that each call is a step. Hosted tools run inside the model request."""
 
 import copy
 import json
@@ -29,7 +27,7 @@ from agents.util._approvals import evaluate_function_tool_approval
 
 from .._shared.values import Object
 from ._callbacks import recorded_guardrails
-from ._steps import Steps, as_json, call, is_recordable
+from ._steps import Steps, as_json, call_maybe_async, is_recordable
 from ._view import View
 
 Invoke = Callable[[FunctionTool, ToolContext[Any], str], Awaitable[Any]]
@@ -73,7 +71,9 @@ class Tools:
 
         if isinstance(tool, ShellTool | CustomTool | ApplyPatchTool):
             tool.needs_approval = self._recorded_policy(tool.needs_approval)
-            tool.on_approval = self._steps.callback("on_approval", tool.on_approval, lambda _, it: it.call_id)
+            tool.on_approval = self._steps.callback(
+                "on_approval", tool.on_approval, lambda _, item: item.call_id
+            )
         return tool
 
     def _methods(self, tool: Tool, owner: object, names: Any) -> Object:
@@ -83,14 +83,12 @@ class Tools:
         }
 
     def _recorded_policy(self, needs_approval: Any) -> Any:
-        """Records the decision to ask for approval. If a replay decided otherwise, it would run a denied
-        call.
-        """
+        """Records the decision to ask for approval. If a replay decided otherwise, it would run a denied call."""
         return self._steps.callback("needs_approval", needs_approval, lambda _context, _arguments, id: id)
 
     def _record_custom(self, tool: CustomTool, function: Callable[..., Any]) -> None:
         async def invoke(context: ToolContext[Any], input: str) -> str:
-            return str(await call(function, context, input))
+            return str(await call_maybe_async(function, context, input))
 
         tool.on_invoke_tool = self._steps.callback(f"tool {tool.name}", invoke)
 
@@ -114,7 +112,7 @@ class Tools:
         view = self._view
         id = context.tool_call_id
         shared_usage = context.usage
-        notes: Object = {}
+        extras: Object = {}
 
         async def execute() -> Any:
             # Counting in a copy separates this call's requests from those of parallel calls.
@@ -127,25 +125,25 @@ class Tools:
                 context.usage = shared_usage
 
             if used.requests:
-                notes["usage"] = serialize_usage(used)
+                extras["usage"] = serialize_usage(used)
             if getattr(context, _DEFAULT_FAILURE_HANDLED_ATTR, False):
-                notes["has_failed"] = True
+                extras["has_failed"] = True
 
             if not is_recordable(output):
                 # This is what the SDK would send to the model.
                 output = as_json(output) if tool.output_json_schema else str(output)
             if tool.tool_output_guardrails or view.may_reject_results:
-                notes["is_withheld"] = True
+                extras["is_withheld"] = True
             else:
                 await view.show_result(id, output)
             return output
 
-        output = await self._steps.run(f"tool {id}", execute, notes=notes)
-        if "usage" in notes:
-            shared_usage.add(deserialize_usage(notes["usage"]))
+        output = await self._steps.run(f"tool {id}", execute, extras=extras)
+        if "usage" in extras:
+            shared_usage.add(deserialize_usage(extras["usage"]))
         # This flag keeps the SDK from validating an error's text against the tool's output schema.
-        setattr(context, _DEFAULT_FAILURE_HANDLED_ATTR, "has_failed" in notes)
-        if "is_withheld" in notes:
+        setattr(context, _DEFAULT_FAILURE_HANDLED_ATTR, "has_failed" in extras)
+        if "is_withheld" in extras:
             view.open_calls.add(id)
         else:
             view.open_calls.discard(id)

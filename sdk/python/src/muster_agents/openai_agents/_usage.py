@@ -5,24 +5,22 @@ from typing import Any
 from agents import Agent, Model, ModelResponse, RunConfig, RunHooks
 from agents.lifecycle import RunHooksBase
 
-from .._frameworks.model_usage import ModelMeter, ModelUsage, openai_usage, warn_of_unstated_usage
+from .._frameworks.model_usage import ModelMeter, ModelUsage, openai_usage, warn_of_missing_usage
 
 
-def name_of(model: str | Model | None) -> str | None:
+def model_name_of(model: str | Model | None) -> str | None:
     name = getattr(model, "model", model)
     return name if isinstance(name, str) else None
 
 
 async def report_response(meter: ModelMeter, model: str | None, usage: ModelUsage | None) -> None:
     if not usage:
-        warn_of_unstated_usage(model)
+        warn_of_missing_usage(model)
     await meter.report(model, usage)
 
 
 class MeteringHooks(RunHooks[Any]):
-    """Counts the requests of a run that has no steps, such as `Runner.run` in a guardrail. It wraps the run's
-    hooks.
-    """
+    """Counts the requests of a run that has no steps, such as `Runner.run` in a guardrail. It wraps the run's hooks."""
 
     def __init__(self, meter: ModelMeter, hooks: RunHooks[Any] | None, config: object) -> None:
         self._meter = meter
@@ -34,18 +32,19 @@ class MeteringHooks(RunHooks[Any]):
 
     async def on_llm_start(self, context: Any, agent: Agent[Any], *args: Any, **kwargs: Any) -> None:
         await self._hooks.on_llm_start(context, agent, *args, **kwargs)
-        if self._counts(agent):
-            await self._meter.acquire_in_place()
+        if self._should_count(agent):
+            await self._meter.acquire_mid_step()
 
     async def on_llm_end(self, context: Any, agent: Agent[Any], response: ModelResponse) -> None:
-        if self._counts(agent):
+        if self._should_count(agent):
             await report_response(
-                self._meter, name_of(self._model or agent.model), openai_usage(response.usage)
+                self._meter, model_name_of(self._model or agent.model), openai_usage(response.usage)
             )
         await self._hooks.on_llm_end(context, agent, response)
 
-    def _counts(self, agent: Agent[Any]) -> bool:
-        """Returns False for a recorded copy of an agent, whose model counts its own requests. A callback may
-        run one.
+    def _should_count(self, agent: Agent[Any]) -> bool:
+        """Returns False for a recorded copy of an agent, whose model counts its own requests.
+
+        A callback may run one.
         """
         return not getattr(self._model or agent.model, "counts_requests", False)

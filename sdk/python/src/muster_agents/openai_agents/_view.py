@@ -16,9 +16,8 @@ from .._shared.parts import ToolResultPart, WorkerPart
 from .._shared.values import Object, as_text
 from ._steps import Steps, as_json
 
-# The types of the calls that the application runs or approves, with a display name for types that have no
-# name.
-_CALLS = {
+# The types of the calls that the application runs or approves, with a display name for types that have no name.
+_CALL_TYPES = {
     "function_call": "",
     "custom_tool_call": "",
     "mcp_approval_request": "",
@@ -30,16 +29,13 @@ _CALLS = {
 
 
 class View:
-    """The view of an agent that is used as a tool is hidden, because that agent answers its caller and not
-    the user.
-    """
+    """The view of an agent that is used as a tool is hidden, because that agent answers its caller and not the user."""
 
     def __init__(self, steps: Steps, is_hidden: bool) -> None:
         self.is_hidden = is_hidden
         self._steps = steps
         self._task = steps.task
-        # The agent of the latest request, and whether a guardrail or an error handler may still reject its
-        # answer.
+        # The agent of the latest request, and whether a guardrail or an error handler may still reject its answer.
         self._agent: Agent[Any] | None = None
         self.may_reject = False
         # The last response's text, if it was not streamed because it might be rejected.
@@ -70,16 +66,16 @@ class View:
                 media_type = f"image/{item.get('output_format') or 'png'}"
                 await self._task.part(file_part(media_type, item["result"]))
             # A handoff is also a function call, but it is not in `tools`.
-            elif kind in _CALLS and (kind != "function_call" or item["name"] in names):
+            elif kind in _CALL_TYPES and (kind != "function_call" or item["name"] in names):
                 id = item.get("call_id") or item["id"]
                 ids.append(id)
-                name = item.get("name") or _CALLS[kind]
+                name = item.get("name") or _CALL_TYPES[kind]
                 await self._task.part(call_part(id, name, arguments_of(item)))
         return ids
 
     async def show_result(self, call: str, output: Any) -> None:
         if not self.is_hidden:
-            await self._task.part(_result(call, output))
+            await self._task.part(_result_part(call, output))
 
     async def show_denial(self, call: str) -> None:
         self.open_calls.discard(call)
@@ -95,9 +91,9 @@ class View:
         parts = []
         for item in reversed(items):
             call = item.get("call_id") or item.get("approval_request_id")
-            if call in self.open_calls and item.get("type") not in _CALLS:
+            if call in self.open_calls and item.get("type") not in _CALL_TYPES:
                 self.open_calls.remove(call)
-                parts.append(_result(call, _output_of(item)))
+                parts.append(_result_part(call, _output_of(item)))
         if parts and not self.is_hidden:
             await self._steps.run("results", lambda: self._show_all(reversed(parts)))
 
@@ -137,7 +133,7 @@ def _output_of(item: Object) -> Any:
     return item.get("output", item.get("status"))
 
 
-def _result(call: str, output: Any) -> ToolResultPart:
+def _result_part(call: str, output: Any) -> ToolResultPart:
     # Pydantic rejects some values that the SDK accepts, such as a set as a dict's key.
     with suppress(TypeError, ValueError):
         output = as_json(output)
@@ -149,9 +145,7 @@ def _result(call: str, output: Any) -> ToolResultPart:
 
 
 def _without_file_data(output: Any) -> Any:
-    """Removes a file's base64, which may lack the `data:` prefix and media type that `without_files` looks
-    for.
-    """
+    """Removes a file's base64, which may lack the `data:` prefix and media type that `without_files` looks for."""
     if isinstance(output, list):
         return [_without_file_data(item) for item in output]
     if isinstance(output, dict) and output.get("type") in ("file", "input_file"):

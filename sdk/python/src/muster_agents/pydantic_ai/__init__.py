@@ -25,13 +25,13 @@ from pydantic_ai.exceptions import (
 )
 
 from .._frameworks.approvals import approving, current_approver
-from .._frameworks.kept_files import KeptFiles
 from .._frameworks.model_usage import Cost, ModelUsage, metering
 from .._frameworks.provider_errors import decide_retry
+from .._frameworks.state_files import StateFiles
 from .._shared.errors import Fatal, make_fatal
 from .._shared.values import Object
 from .._worker.task import Respondent, Task
-from ._memory import input_of, keep_messages, kept_files, read_conversation
+from ._memory import input_of, new_state_files, read_conversation, save_messages
 from ._model import RecordModel
 from ._output import RecordOutput
 from ._run import RecordRun
@@ -47,7 +47,7 @@ Output = TypeVar("Output")
 """The output type of the Pydantic AI agent that you pass to `run`."""
 
 # These errors are fatal, because another try would end in the same way.
-_FINAL_ERRORS = (
+_FATAL_ERRORS = (
     ContentFilterError,
     ModelQuotaExceededError,
     ModelRequestRejectedError,
@@ -105,17 +105,17 @@ async def run(
     # pydantic-ai would otherwise infer the agent's name from this function's parameter.
     options = {"deps": task, "infer_name": False, **options}
     options["capabilities"] = list(options.get("capabilities") or ())
-    files = kept_files(task)
+    files = new_state_files(task)
     if not has_own_input:
         await _add_conversation(task, memory, options, files)
 
     steps = Steps(task, [agent.name, memory, options.get("user_prompt")])
     view = View(steps, agent, options.get("output_type"), is_private=is_nested and has_own_input)
-    asked = approver or current_approver.get()
+    chosen_approver = approver or current_approver.get()
     options["capabilities"] += [
         RecordRun(steps),
         RecordModel(steps, view),
-        RecordTools(steps, view, asked),
+        RecordTools(steps, view, chosen_approver),
         RecordOutput(steps, view),
         *([Steering(steps)] if steering else []),
     ]
@@ -124,11 +124,11 @@ async def run(
     try:
         with (
             metering(task._attempt, cost),
-            approving(asked, was_ignored=not approver),
-            counted_by_steps(options) as counted,
+            approving(chosen_approver, was_ignored=not approver),
+            counted_by_steps(options) as run_options,
         ):
-            result = await agent.run(**counted)
-    except _FINAL_ERRORS as error:
+            result = await agent.run(**run_options)
+    except _FATAL_ERRORS as error:
         make_fatal(error)
         raise
     except UnexpectedModelBehavior as error:
@@ -143,16 +143,19 @@ async def run(
     output: Output = result.output
     await view.show_answer(output)
     if memory is not None:
-        keep_messages(task, memory, result.all_messages(), files)
+        save_messages(task, memory, result.all_messages(), files)
     return output
 
 
-async def _add_conversation(task: Task, memory: str | None, options: Object, files: KeptFiles) -> None:
-    kept, exchanges = await read_conversation(task, memory, files)
+async def _add_conversation(task: Task, memory: str | None, options: Object, files: StateFiles) -> None:
+    saved_messages, exchanges = await read_conversation(task, memory, files)
     messages, options["user_prompt"] = input_of(
-        kept, exchanges, options.get("user_prompt"), has_results=bool(options.get("deferred_tool_results"))
+        saved_messages,
+        exchanges,
+        options.get("user_prompt"),
+        has_results=bool(options.get("deferred_tool_results")),
     )
     options["message_history"] = messages
-    if messages and not kept:
+    if messages and not saved_messages:
         # pydantic-ai expects a history to have the agent's system prompts already.
         options["capabilities"].append(ReinjectSystemPrompt())

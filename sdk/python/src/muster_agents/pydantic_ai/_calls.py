@@ -1,6 +1,4 @@
-"""Runs a function that receives a pydantic-ai `RunContext` as a step, and repeats its effects on the run in a
-replay.
-"""
+"""Runs a function that takes a pydantic-ai `RunContext` as a step, and repeats its effects on the run in a replay."""
 
 from collections.abc import Awaitable, Callable
 from copy import copy
@@ -22,7 +20,7 @@ from pydantic_ai.durable_exec._toolset import (
     unwrap_tool_call_result,
 )
 
-from ._changes import Changes
+from ._changes import ChangeDetector
 from ._steps import CALL_RESULT, USAGE, StepResult
 from ._usage import counting_delegates
 
@@ -32,46 +30,44 @@ Work = Callable[[RunContext[Any]], Awaitable[Any]]
 _NOUNS = {"unit_noun": "step", "container_noun": "handler"}
 
 
-class Call:
-    def __init__(self, changes: Changes, work: Work) -> None:
+class RecordedCall:
+    def __init__(self, changes: ChangeDetector, work: Work) -> None:
         self._changes = changes
         self._ctx = changes.ctx
         self._work = work
         self._has_run = False
 
-    async def run(self, name: str, *about: object) -> Any:
+    async def run(self, name: str, *identity: object) -> Any:
         """Runs the function as a step. `identity` distinguishes the call from others with the same name."""
 
         async def record() -> StepResult:
             recorded, _ = await self.execute()
             return recorded
 
-        return await self.finish(await self._changes.steps.run(name, record, *about))
+        return await self.finish(await self._changes.steps.run(name, record, *identity))
 
     async def execute(
         self, is_watched: Callable[[], bool] = lambda: True
     ) -> tuple[StepResult, CallToolResult]:
-        """Calls the function inside the step. Returns the step's result, and the function's unserialized
-        result.
-        """
+        """Calls the function inside the step. Returns the step's result, and the function's unserialized result."""
         self._has_run = True
         ctx = self._ctx
         before = self._changes.digests()
         usage = copy(ctx.usage)
         # Counting in a copy separates the usage of the function's own agents from that of parallel tools.
-        own = guard_run_context(replace(ctx, usage=copy(usage)), **_NOUNS)
+        step_context = guard_run_context(replace(ctx, usage=copy(usage)), **_NOUNS)
 
         try:
-            async with counting_delegates(own.usage):
+            async with counting_delegates(step_context.usage):
                 # Only this second guard rejects `submit_output`.
-                with guarding_run_context(own, **_NOUNS):
-                    result = await record_tool_call_result(self._work(own))
+                with guarding_run_context(step_context, **_NOUNS):
+                    result = await record_tool_call_result(self._work(step_context))
         except Exception:
-            ctx.usage.incr(own.usage - usage)
+            ctx.usage.incr(step_context.usage - usage)
             raise
 
         recorded: StepResult = {"result": CALL_RESULT.dump(result)}
-        if (used := own.usage - usage) != RunUsage():
+        if (used := step_context.usage - usage) != RunUsage():
             recorded["usage"] = USAGE.dump(used)
         if is_watched():
             recorded |= self._changes.since(before)

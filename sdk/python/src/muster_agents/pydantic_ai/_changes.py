@@ -1,6 +1,4 @@
-"""Detects when a step changes a pydantic-ai run's `deps`, metadata or tools. A replay skips the step and its
-change.
-"""
+"""Detects when a step changes a pydantic-ai run's `deps`, metadata or tools. A replay skips the step and its change."""
 
 import dataclasses
 import enum
@@ -15,7 +13,7 @@ from ._steps import StepResult, Steps
 
 
 @dataclasses.dataclass
-class Changes:
+class ChangeDetector:
     steps: Steps
     ctx: RunContext[Any]
     # The texts for error messages: what the step runs, and how to avoid the change.
@@ -33,44 +31,48 @@ class Changes:
             self.ctx.tool_manager.toolset.apply(add_names)
         watched = {"`deps`": self.ctx.deps, "`metadata`": self.ctx.metadata, "a toolset": names}
         return {
-            what: hashlib.sha256(_describe(it, set()).encode()).hexdigest()[:24]
-            for what, it in watched.items()
+            what: hashlib.sha256(_describe(value, set()).encode()).hexdigest()[:24]
+            for what, value in watched.items()
         }
 
     def since(self, before: dict[str, str]) -> StepResult:
         """Warns of each change since `before`, and returns the fields for the step's result."""
         changed = {what: digest for what, digest in self.digests().items() if digest != before[what]}
         for what in changed:
-            log.warning("task %s: %s", self.steps.task.id, self._about(what))
+            log.warning("task %s: %s", self.steps.task.id, self._message_about(what))
         return {"changed": changed} if changed else {}
 
     def check_replay(self, recorded: StepResult) -> None:
         for what, digest in recorded.get("changed", {}).items():
             if digest != self.digests()[what]:
-                self.steps.diverge(self._about(what))
+                self.steps.diverge(self._message_about(what))
 
-    def _about(self, what: str) -> str:
+    def _message_about(self, what: str) -> str:
         return f"{self.subject} changed {what}, and a replay would not repeat that change: {self.advice}"
 
 
-def _describe(value: Any, around: set[int]) -> str:
+def _describe(value: Any, ancestors: set[int]) -> str:
     """Describes plain data, dataclasses and models for hashing. Other objects, such as clients, are ignored."""
     if value is None or isinstance(value, (str, bytes, bytearray, int, float, enum.Enum, *SCALARS)):
         return ascii(value)
-    if id(value) in around:
+    if id(value) in ancestors:
         return "?"
 
-    around = around | {id(value)}
+    ancestors = ancestors | {id(value)}
     if isinstance(value, list | tuple):
-        return f"[{','.join(_describe(item, around) for item in value)}]"
+        return f"[{','.join(_describe(item, ancestors) for item in value)}]"
     # The order of a set varies from process to process.
     if isinstance(value, set | frozenset):
-        return f"{{{','.join(sorted(_describe(item, around) for item in value))}}}"
+        return f"{{{','.join(sorted(_describe(item, ancestors) for item in value))}}}"
     if isinstance(value, dict):
-        items = (f"{_describe(key, around)}:{_describe(item, around)}" for key, item in list(value.items()))
+        items = (
+            f"{_describe(key, ancestors)}:{_describe(item, ancestors)}" for key, item in list(value.items())
+        )
         return f"{{{','.join(sorted(items))}}}"
     if is_model(type(value)):
-        return _describe(vars(value) | (value.model_extra or {}), around)
+        return _describe(vars(value) | (value.model_extra or {}), ancestors)
     if dataclasses.is_dataclass(type(value)):
-        return _describe({it.name: getattr(value, it.name, None) for it in dataclasses.fields(value)}, around)
+        return _describe(
+            {field.name: getattr(value, field.name, None) for field in dataclasses.fields(value)}, ancestors
+        )
     return "?"

@@ -8,8 +8,8 @@ from typing import Any
 from pydantic_ai import messages as ai
 
 from .._attempt.attempt import log
-from .._frameworks.kept_files import KeptFiles, KeptState
 from .._frameworks.response_parts import displayable
+from .._frameworks.state_files import SavedState, StateFiles
 from .._messages.exchanges import NO_MESSAGE, Exchange
 from .._messages.files import File
 from .._messages.history import History
@@ -26,15 +26,15 @@ _URL_KINDS: dict[str, type[ai.ImageUrl | ai.AudioUrl | ai.VideoUrl | ai.Document
 }
 
 
-class _State(KeptState, total=False):
+class _State(SavedState, total=False):
     messages: list[Any]
 
 
-def kept_files(task: Task) -> KeptFiles:
-    return KeptFiles(task._attempt, _file, str)
+def new_state_files(task: Task) -> StateFiles:
+    return StateFiles(task._attempt, _file_content, str)
 
 
-def keep_messages(task: Task, name: str, messages: list[ai.ModelMessage], files: KeptFiles) -> None:
+def save_messages(task: Task, name: str, messages: list[ai.ModelMessage], files: StateFiles) -> None:
     if name in task._attempt.states:
         # Neither run has the whole turn, and one agent must not get the other's system prompt.
         log.warning(
@@ -48,23 +48,23 @@ def keep_messages(task: Task, name: str, messages: list[ai.ModelMessage], files:
     else:
         # Aliases are used, because that is how the model receives a tool's result.
         text = ai.ModelMessagesTypeAdapter.dump_json(files.stripped(messages), by_alias=True)
-        task.keep({"upto": task.id, "messages": displayable(json.loads(text)), **files.field()}, name)
+        task.keep({"upto": task.id, "messages": displayable(json.loads(text)), **files.state_fields()}, name)
 
 
 async def read_conversation(
-    task: Task, name: str | None, files: KeptFiles
+    task: Task, name: str | None, files: StateFiles
 ) -> tuple[list[ai.ModelMessage], list[Exchange]]:
     """Returns the messages that were saved under a name, and the exchanges of the turns since then."""
     state: _State = {} if name is None else await task.state(name)
     turns = await read_turns(task._attempt, files.attachments, after=state.get("upto"))
-    history = History.of(turns, bool(task._attempt.replay.records.older_keys))
+    history = History.of(turns, bool(task._attempt.replay.records.legacy_keys))
     await files.load(state)
-    kept = ai.ModelMessagesTypeAdapter.validate_python(state.get("messages", []))
-    return files.restored(kept), history.exchanges()
+    saved_messages = ai.ModelMessagesTypeAdapter.validate_python(state.get("messages", []))
+    return files.restored(saved_messages), history.exchanges()
 
 
 def input_of(
-    kept: list[ai.ModelMessage],
+    saved_messages: list[ai.ModelMessage],
     exchanges: list[Exchange],
     prompt: Prompt | None = None,
     *,
@@ -78,38 +78,38 @@ def input_of(
         *exchanges, last = exchanges
         prompt = _content(last)
 
-    parts = [part for message in kept for part in message.parts]
+    parts = [part for message in saved_messages for part in message.parts]
     # A client may send its system message with every turn.
-    known = [part.content for part in parts if isinstance(part, ai.SystemPromptPart)]
-    exchanges = [it for it in exchanges if it.role not in _SYSTEM_ROLES or it.text not in known]
+    system_prompts = [part.content for part in parts if isinstance(part, ai.SystemPromptPart)]
+    exchanges = [
+        exchange
+        for exchange in exchanges
+        if exchange.role not in _SYSTEM_ROLES or exchange.text not in system_prompts
+    ]
     _rename_calls(exchanges, {part.tool_call_id for part in parts if isinstance(part, ai.ToolCallPart)})
 
-    messages = [*kept, *([] if has_results else _missing_results(kept))]
-    messages += [message for exchange in exchanges for message in _messages(exchange)]
+    messages = [*saved_messages, *([] if has_results else _missing_results(saved_messages))]
+    messages += [message for exchange in exchanges for message in _exchange_messages(exchange)]
     if prompt is None and not has_results and messages and isinstance(messages[-1], ai.ModelResponse):
         # The agent would return that response as its own, without asking the model.
         prompt = NO_MESSAGE
     return messages, prompt
 
 
-def _rename_calls(exchanges: list[Exchange], kept_ids: set[str]) -> None:
-    """Gives new ids to calls that collide with saved ones, because Anthropic rejects two calls with the same
-    id.
-    """
+def _rename_calls(exchanges: list[Exchange], saved_ids: set[str]) -> None:
+    """Gives new ids to calls that collide with saved ones, because Anthropic rejects two calls with the same id."""
     calls = [call for exchange in exchanges for call in exchange.calls]
-    taken = kept_ids | {call.id for call in calls}
-    free = (id for number in itertools.count() if (id := f"call{number:05}") not in taken)
+    used_ids = saved_ids | {call.id for call in calls}
+    unused_ids = (id for number in itertools.count() if (id := f"call{number:05}") not in used_ids)
     for call in calls:
-        if call.id in kept_ids:
-            call.id = next(free)
+        if call.id in saved_ids:
+            call.id = next(unused_ids)
 
 
-def _missing_results(kept: list[ai.ModelMessage]) -> list[ai.ModelMessage]:
-    """Adds results for the deferred calls of an earlier run. Without them, pydantic-ai rejects every later
-    message.
-    """
+def _missing_results(saved_messages: list[ai.ModelMessage]) -> list[ai.ModelMessage]:
+    """Adds results for the deferred calls of an earlier run. Without them, pydantic-ai rejects every later message."""
     answered = set()
-    for message in reversed(kept):
+    for message in reversed(saved_messages):
         if isinstance(message, ai.ModelResponse):
             results = [
                 ai.ToolReturnPart(call.tool_name, "[No result]", call.tool_call_id, outcome="failed")
@@ -121,7 +121,7 @@ def _missing_results(kept: list[ai.ModelMessage]) -> list[ai.ModelMessage]:
     return []
 
 
-def _messages(exchange: Exchange) -> list[ai.ModelMessage]:
+def _exchange_messages(exchange: Exchange) -> list[ai.ModelMessage]:
     if exchange.role in _SYSTEM_ROLES:
         return [ai.ModelRequest([ai.SystemPromptPart(exchange.text)])]
     if exchange.role != "assistant":
@@ -137,10 +137,10 @@ def _content(exchange: Exchange) -> Prompt:
     if not exchange.files:
         return exchange.text
     texts = [exchange.text] if exchange.text else []
-    return [*texts, *map(_file, exchange.files)]
+    return [*texts, *map(_file_content, exchange.files)]
 
 
-def _file(file: File) -> ai.UserContent:
+def _file_content(file: File) -> ai.UserContent:
     if not file.link:
         return ai.BinaryContent.from_data_uri(file.url)
     kind = _URL_KINDS.get(file.media_type.partition("/")[0], ai.DocumentUrl)

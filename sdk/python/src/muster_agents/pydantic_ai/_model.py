@@ -18,7 +18,7 @@ from .._frameworks.model_usage import current_meter
 from .._frameworks.response_parts import Phases
 from .._operations.meters import uninterrupted
 from ._steps import Codec, StepResult, Steps
-from ._streams import WatchedStream, invalidate_cut_call
+from ._streams import WatchedStream, invalidate_truncated_call
 from ._usage import report_request
 from ._view import View
 
@@ -38,16 +38,19 @@ class RecordModel(AbstractCapability[Any]):
         return _RecordedModel(model, self.steps, self.view)
 
     async def before_run(self, ctx: RunContext[Any]) -> None:
-        self.view.look_at_hooks(ctx.root_capability)
+        self.view.inspect_hooks(ctx.root_capability)
 
 
 def _can_stream(model: Model, is_retry: bool) -> bool:
     """Returns whether a streamed request gives the same response as an ordinary request."""
     if isinstance(model, FallbackModel):
-        # A `FallbackModel` does not validate a streamed response, and cannot fall back if the stream breaks
-        # off again.
-        judges = any(rule for name, rule in vars(model._predicates).items() if name != "exception_handlers")
-        return not (judges or is_retry) and all(_can_stream(it, is_retry) for it in model.models)
+        # A `FallbackModel` does not validate a streamed response, and cannot fall back if the stream breaks off again.
+        validates_responses = any(
+            rule for name, rule in vars(model._predicates).items() if name != "exception_handlers"
+        )
+        return not (validates_responses or is_retry) and all(
+            _can_stream(fallback, is_retry) for fallback in model.models
+        )
     if isinstance(model, FunctionModel):
         return model.stream_function is not None
 
@@ -80,9 +83,7 @@ class _RecordedModel(WrapperModel):
         model_request_parameters: ModelRequestParameters,
         run_context: RunContext[Any] | None = None,
     ) -> AsyncIterator[StreamedResponse]:
-        """Replays the recorded response as events, so the agent's event handlers get the same events in a
-        replay.
-        """
+        """Replays the recorded response as events, so the agent's event handlers get the same events in a replay."""
         response = await self._recorded(messages, model_settings, model_request_parameters, run_context)
         _, prepared = self.wrapped.prepare_request(model_settings, model_request_parameters)
         yield CompletedStreamedResponse(response, model_request_parameters=prepared, replay_events=True)
@@ -97,10 +98,10 @@ class _RecordedModel(WrapperModel):
         view = self._view
         tools = [*parameters.function_tools, *parameters.output_tools]
 
-        def offered(response: ModelResponse) -> list[str]:
+        def known_called_tools(response: ModelResponse) -> list[str]:
             return sorted({call.tool_name for call in response.tool_calls} & {tool.name for tool in tools})
 
-        async def ask() -> StepResult:
+        async def send_request() -> StepResult:
             await current_meter.get().acquire()
             is_streamed = _can_stream(self.wrapped, is_retry=self._steps.task._attempt.scope().tries > 1)
             stream: WatchedStream | None = None
@@ -124,19 +125,23 @@ class _RecordedModel(WrapperModel):
                 raise
 
             await report(response, None)
-            invalidate_cut_call(response)
+            invalidate_truncated_call(response)
             shown = await view.write_from_model(response, tools, is_streamed)
-            return {"response": _RESPONSE.dump(response), "shown": shown, "tools": offered(response)}
+            return {
+                "response": _RESPONSE.dump(response),
+                "shown": shown,
+                "tools": known_called_tools(response),
+            }
 
-        recorded = await self._steps.request(ask)
-        self._steps.is_of_older_library = isinstance(recorded, list)
-        if self._steps.is_of_older_library:
+        recorded = await self._steps.request(send_request)
+        self._steps.is_legacy_response = isinstance(recorded, list)
+        if self._steps.is_legacy_response:
             recorded = {"response": recorded[0], "shown": True}
         response: ModelResponse = _RESPONSE.load(recorded["response"])
 
         # If the tools have changed, the agent would tell the model that a tool which has run is unknown, or
         # would run a tool that was not offered.
-        if "tools" in recorded and (names := set(recorded["tools"]) ^ set(offered(response))):
+        if "tools" in recorded and (names := set(recorded["tools"]) ^ set(known_called_tools(response))):
             self._steps.diverge(
                 f"the model called the tool {min(names)!r} in an earlier attempt. The agent's tools have changed"
                 " since then, so the call cannot be replayed. Give the agent the same tools in every attempt"
@@ -144,8 +149,8 @@ class _RecordedModel(WrapperModel):
 
         if response.finish_reason == "length":
             # If the agent rejects this response, another try would only reach the same limit.
-            self._steps.note_progress()
+            self._steps.mark_unrepeatable()
         view.is_response_shown = recorded["shown"]
         if recorded["shown"]:
-            view.note_calls(response, tools)
+            view.mark_calls_shown(response, tools)
         return response

@@ -1,6 +1,4 @@
-"""Records a pydantic-ai agent's output function and validators as a step, because they may have effects and
-may vary.
-"""
+"""Records a pydantic-ai agent's output function and validators as a step, because they may have effects or vary."""
 
 from contextlib import suppress
 from copy import copy
@@ -13,9 +11,9 @@ from pydantic_ai.durable_exec._toolset import unwrap_tool_call_result, wrap_tool
 from pydantic_ai.exceptions import ToolRetryError
 from pydantic_ai.output import OutputContext
 
-from .._replay.results import Declared, decode_result, encode_result
+from .._replay.results import DeclaredType, decode_result, encode_result
 from .._shared.errors import Fatal
-from ._changes import Changes
+from ._changes import ChangeDetector
 from ._steps import CALL_RESULT, USAGE, Codec, StepResult, Steps
 from ._view import View
 
@@ -38,11 +36,11 @@ class RecordOutput(AbstractCapability[Any]):
         output: Any,
         handler: WrapOutputProcessHandler,
     ) -> Any:
-        if self.steps.is_of_older_library or not (output_context.has_function or self.view.has_validators):
+        if self.steps.is_legacy_response or not (output_context.has_function or self.view.has_validators):
             return await handler(output)
 
-        declared = Declared(is_exact=True, classes={type(output).__name__: type(output)})
-        changes = Changes(
+        declared = DeclaredType(is_exact=True, classes={type(output).__name__: type(output)})
+        changes = ChangeDetector(
             self.steps,
             ctx,
             "an output function or validator",
@@ -52,7 +50,7 @@ class RecordOutput(AbstractCapability[Any]):
         # Contains the processed output, unless this is a replay or the output was rejected.
         values: list[Any] = []
 
-        async def act() -> None:
+        async def run_handler() -> None:
             values.append(await handler(output))
 
         async def process() -> StepResult:
@@ -63,7 +61,7 @@ class RecordOutput(AbstractCapability[Any]):
             recorded: StepResult = {}
 
             try:
-                result = await wrap_tool_call_result(act())
+                result = await wrap_tool_call_result(run_handler())
             except ToolRetryError as error:
                 recorded["feedback"] = _REQUEST.dump(ModelRequest([error.tool_retry]))
             else:
@@ -79,7 +77,7 @@ class RecordOutput(AbstractCapability[Any]):
 
         recorded: StepResult = await self.steps.run("output", process)
         if recorded.keys().isdisjoint(("value", "feedback", "error")):
-            self.steps.note_progress()
+            self.steps.mark_unrepeatable()
             return values[0] if values else await handler(output)
 
         if not has_run:
@@ -89,5 +87,5 @@ class RecordOutput(AbstractCapability[Any]):
             raise ToolRetryError(_REQUEST.load(recorded["feedback"]).parts[0])
         if "error" in recorded:
             return unwrap_tool_call_result(CALL_RESULT.load(recorded["error"]))
-        self.steps.note_progress()
+        self.steps.mark_unrepeatable()
         return values[0] if values else decode_result(recorded["value"], declared)

@@ -28,8 +28,8 @@ from pydantic_ai.exceptions import UserError
 
 from .._replay.scope import Scope
 from .._shared.values import Object
-from ._calls import Call
-from ._changes import Changes
+from ._calls import RecordedCall
+from ._changes import ChangeDetector
 from ._steps import Codec, Steps
 
 # Parking cancels the handler, and with it anything that a capability runs in the background.
@@ -41,7 +41,7 @@ _ENGINE = DurabilityEngineSpec(
 )
 
 # How many runs of each identity have begun in a handler, or in one try of a step.
-_runs: WeakKeyDictionary[Scope, Counter[tuple[int, str]]] = WeakKeyDictionary()
+_run_counts: WeakKeyDictionary[Scope, Counter[tuple[int, str]]] = WeakKeyDictionary()
 
 
 @dataclass
@@ -50,7 +50,7 @@ class RecordRun(AbstractCapability[Any]):
 
     def __post_init__(self) -> None:
         self._scope = self.steps.task._attempt.scope()
-        counts = _runs.setdefault(self._scope, Counter())
+        counts = _run_counts.setdefault(self._scope, Counter())
         key = (self._scope.generation, self.steps.identity)
         counts[key] += 1
         name = json.dumps([self.steps.task.id, self._scope.key, self.steps.identity, counts[key]])
@@ -67,7 +67,7 @@ class RecordRun(AbstractCapability[Any]):
         assert ctx.root_capability and ctx._durable_operations is not None
         for capability in leaf_capabilities(ctx.root_capability):
             operations = _operations_of(capability)
-            for reason in _refusals(capability, operations):
+            for reason in _unsupported_reasons(capability, operations):
                 self._refuse(f"the capability `{type(capability).__name__}`", reason)
             for name, operation in operations.items():
                 if capability.id and not operation.model_request_hook:
@@ -99,38 +99,37 @@ class RecordRun(AbstractCapability[Any]):
             return await body(*args, **kwargs)
         codec = Codec(operation.result_type)
 
-        def with_context(own: RunContext[Any] | None) -> tuple[list[object], Object]:
+        def with_context(step_context: RunContext[Any] | None) -> tuple[list[object], Object]:
             return (
-                [own if it is ctx else it for it in args],
-                {name: own if it is ctx else it for name, it in kwargs.items()},
+                [step_context if argument is ctx else argument for argument in args],
+                {name: step_context if argument is ctx else argument for name, argument in kwargs.items()},
             )
 
-        async def work(own: RunContext[Any]) -> str:
-            positional, named = with_context(own)
+        async def work(step_context: RunContext[Any]) -> str:
+            positional, named = with_context(step_context)
             # The result is stored as text, because pydantic-ai would search other JSON for files.
             return json.dumps(codec.dump(await body(*positional, **named)))
 
         name = f"{capability.id} {operation.name}"
-        changes = Changes(
+        changes = ChangeDetector(
             self.steps,
             ctx,
             f"the operation {name!r}",
             "return the new value, and apply it in the calling code",
         )
-        text = await Call(changes, work).run(name, ctx.tool_call_id, *with_context(None))
+        text = await RecordedCall(changes, work).run(name, ctx.tool_call_id, *with_context(None))
         return codec.load(json.loads(text))
 
 
 def _operations_of(capability: AbstractCapability[Any]) -> dict[str, CapabilityMethodDeclaration]:
     declaring = operation_capability(capability)
-    # The only operation of `HandleDeferredToolCalls` is for a handler that takes a token, which is rejected
-    # anyway.
+    # The only operation of `HandleDeferredToolCalls` is for a handler that takes a token, which is rejected anyway.
     if isinstance(declaring, HandleDeferredToolCalls) or not _declares_durable_operations(type(declaring)):
         return {}
     return collect_capability_operations(declaring)
 
 
-def _refusals(
+def _unsupported_reasons(
     capability: AbstractCapability[Any], operations: dict[str, CapabilityMethodDeclaration]
 ) -> Iterator[str]:
     # Other engines must rebuild a model for each request. Muster's replay only needs the recorded response.

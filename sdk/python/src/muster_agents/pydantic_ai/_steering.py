@@ -19,8 +19,7 @@ class Steering(AbstractCapability[Any]):
         if isinstance(node, ModelRequestNode):
             attempt = self.steps.task._attempt
             if text := await self.steps.run(STEERING_STEP, lambda: take_steering(attempt)):
-                # Earlier requests must not be repeated, because such a try might end without reaching this
-                # message.
-                self.steps.note_progress()
+                # Earlier requests must not be repeated, because such a try might end without reaching this message.
+                self.steps.mark_unrepeatable()
                 ctx.enqueue(text)
         return node

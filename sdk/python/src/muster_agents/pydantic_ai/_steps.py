@@ -61,32 +61,32 @@ class Steps:
         """`identity` distinguishes the run from others that are in progress at the same time."""
         self.task = task
         # Whether the last response was recorded by an older release, which did not record output functions.
-        self.is_of_older_library = False
+        self.is_legacy_response = False
         self.identity = digest_of_arguments((identity,), {})
-        self._requests = 0
+        self._request_count = 0
         # The steps that are safe to repeat. They start at the first model response after which no tool has
         # finished and nobody was asked.
         self._repeatable: list[Scope] = []
         self._errors: list[Exception] = []
 
     async def request(self, work: Callable[[], Awaitable[Any]]) -> Any:
-        self._requests += 1
+        self._request_count += 1
         return await self.run("model", work)
 
-    async def run(self, name: str, work: Callable[[], Awaitable[Any]], *about: object) -> Any:
+    async def run(self, name: str, work: Callable[[], Awaitable[Any]], *identity: object) -> Any:
         async def identified(*_arguments: object) -> Any:
             return await work()
 
         try:
-            result = await self.task.step(name, identified, self.identity, self._requests, *about)
+            result = await self.task.step(name, identified, self.identity, self._request_count, *identity)
         except Exception as error:
             self._errors.append(error)
             raise
 
         replay = self.task._attempt.replay
         scope = replay.failures.last_ended
-        if not scope or replay.records.inside(scope.key):
-            self.note_progress()
+        if not scope or replay.records.children_of(scope.key):
+            self.mark_unrepeatable()
         elif self._repeatable or name == "model":
             self._repeatable.append(scope)
         return result
@@ -99,9 +99,9 @@ class Steps:
 
     def was_begun_by_older_library(self) -> bool:
         records = self.task._attempt.replay.records.all()
-        return any(it.get("name") == "model" and "digest" not in it for it in records)
+        return any(record.get("name") == "model" and "digest" not in record for record in records)
 
-    def note_progress(self) -> None:
+    def mark_unrepeatable(self) -> None:
         """Marks the earlier steps as not repeatable, because asking the model again would repeat an effect."""
         self._repeatable.clear()
 

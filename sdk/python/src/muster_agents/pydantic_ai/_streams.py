@@ -9,7 +9,7 @@ from pydantic_ai.exceptions import ModelConnectionError
 from pydantic_ai.models import StreamedResponse
 
 from .._frameworks.provider_errors import NO_FINISH_REASON
-from .._frameworks.response_parts import CUT_ARGUMENTS
+from .._frameworks.response_parts import TRUNCATED_ARGUMENTS
 
 # These providers end each response with a finish reason. Test models and custom classes may send none.
 _PROVIDERS = re.compile(
@@ -25,15 +25,15 @@ class WatchedStream:
         self._usage: RequestUsage | None = None
         self._repeats_totals = False
         if map_usage := getattr(events, "_map_usage", None):
-            vars(events)["_map_usage"] = lambda chunk, *args, **kwargs: self._note(
+            vars(events)["_map_usage"] = lambda chunk, *args, **kwargs: self._observe_usage(
                 chunk, map_usage(chunk, *args, **kwargs)
             )
 
-    def _note(self, chunk: Any, usage: RequestUsage) -> RequestUsage:
-        if stated := getattr(chunk, "usage", None):
+    def _observe_usage(self, chunk: Any, usage: RequestUsage) -> RequestUsage:
+        if reported := getattr(chunk, "usage", None):
             self._repeats_totals = bool(self._usage and self._usage.input_tokens == usage.input_tokens > 0)
             self._usage = deepcopy(usage)
-            self.total_tokens = getattr(stated, "total_tokens", None)
+            self.total_tokens = getattr(reported, "total_tokens", None)
         return usage
 
     def response(self) -> ModelResponse:
@@ -46,8 +46,8 @@ class WatchedStream:
 
     def finished_response(self) -> ModelResponse:
         response = self.response()
-        classes = [it for it in type(self.events).__mro__ if _PROVIDERS.match(it.__module__)]
-        if any(it.__name__ == "OpenAIStreamedResponse" for it in classes):
+        classes = [cls for cls in type(self.events).__mro__ if _PROVIDERS.match(cls.__module__)]
+        if any(cls.__name__ == "OpenAIStreamedResponse" for cls in classes):
             # This class makes up a `finish_reason` if the server has sent none.
             has_reason = getattr(
                 self.events, "_has_finish_reason", response.finish_reason == "content_filter"
@@ -60,7 +60,7 @@ class WatchedStream:
         return response
 
 
-def invalidate_cut_call(response: ModelResponse) -> None:
+def invalidate_truncated_call(response: ModelResponse) -> None:
     last = response.parts[-1] if response.parts else None
     if response.finish_reason in ("length", "content_filter") and isinstance(last, ToolCallPart):
-        last.args = last.args or CUT_ARGUMENTS
+        last.args = last.args or TRUNCATED_ARGUMENTS

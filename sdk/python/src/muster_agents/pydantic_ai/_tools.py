@@ -26,12 +26,12 @@ from pydantic_ai.exceptions import ApprovalRequired, CallDeferred, ModelRetry, R
 from .._frameworks.approvals import ask_approval, denial_message
 from .._shared.values import Object
 from .._worker.task import Respondent
-from ._calls import Call
-from ._changes import Changes
+from ._calls import RecordedCall
+from ._changes import ChangeDetector
 from ._steps import Codec, StepResult, Steps
 from ._view import View
 
-_OLDER_RESULT = Codec(ToolReturn)
+_LEGACY_RESULT = Codec(ToolReturn)
 _ADVICE = "set durable=False on the tool, and move its other side effects into steps"
 
 
@@ -42,8 +42,7 @@ class RecordTools(AbstractCapability[Any]):
     approver: Respondent
 
     def get_ordering(self) -> CapabilityOrdering:
-        # Hooks then run in a replay too, which rebuilds their state. The agent's own approval handlers also
-        # come first.
+        # Hooks then run in a replay too, which rebuilds their state. The agent's own approval handlers also come first.
         return CapabilityOrdering(position="innermost")
 
     def get_wrapper_toolset(self, toolset: AbstractToolset[Any]) -> AbstractToolset[Any]:
@@ -61,7 +60,7 @@ class RecordTools(AbstractCapability[Any]):
             results = [part for part in message.parts if isinstance(part, ToolReturnPart)]
             await self.view.show_results(results)
             if any(part.outcome not in ("retried", "skipped") for part in results):
-                self.steps.note_progress()
+                self.steps.mark_unrepeatable()
         return result
 
     async def handle_deferred_tool_calls(
@@ -71,7 +70,7 @@ class RecordTools(AbstractCapability[Any]):
         for call in requests.approvals:
             id = call.tool_call_id
             await self.view.show_call(call)
-            self.steps.note_progress()
+            self.steps.mark_unrepeatable()
             question = f"Run {call.tool_name} with {call.args_as_json_str()}?"
             is_approved, reason = await ask_approval(
                 self.steps.task._attempt, question, id, self.approver, id
@@ -97,11 +96,11 @@ class _RecordedToolset(WrapperToolset[Any]):
         return tools
 
     async def _validate(self, tool: ToolsetTool[Any], ctx: RunContext[Any], /, **arguments: Any) -> None:
-        """Records the validator, which may read what the tool changes and would then reject the call in a
-        replay.
-        """
-        changes = Changes(self.steps, ctx, f"the `args_validator` of {tool.tool_def.name!r}", _ADVICE)
-        await Call(changes, partial(run_args_validator, tool, arguments)).run(f"validate {ctx.tool_call_id}")
+        """Records the validator, which may read what the tool changes and would then reject the call in a replay."""
+        changes = ChangeDetector(self.steps, ctx, f"the `args_validator` of {tool.tool_def.name!r}", _ADVICE)
+        await RecordedCall(changes, partial(run_args_validator, tool, arguments)).run(
+            f"validate {ctx.tool_call_id}"
+        )
 
     async def call_tool(
         self, name: str, tool_args: Object, ctx: RunContext[Any], tool: ToolsetTool[Any]
@@ -111,8 +110,10 @@ class _RecordedToolset(WrapperToolset[Any]):
             return await self.wrapped.call_tool(name, tool_args, ctx, tool)
 
         id = str(ctx.tool_call_id)
-        changes = Changes(self.steps, ctx, f"the tool {name!r}", _ADVICE)
-        call = Call(changes, lambda own: self.wrapped.call_tool(name, tool_args, own, tool))
+        changes = ChangeDetector(self.steps, ctx, f"the tool {name!r}", _ADVICE)
+        call = RecordedCall(
+            changes, lambda step_context: self.wrapped.call_tool(name, tool_args, step_context, tool)
+        )
 
         async def execute() -> StepResult:
             recorded, result = await call.execute(lambda: ctx.run_step not in self.with_plain_calls)
@@ -121,22 +122,22 @@ class _RecordedToolset(WrapperToolset[Any]):
 
         recorded = await self.steps.run(f"tool {id}", execute)
         if recorded.get("shown", True):
-            self.view.note_result(id)
+            self.view.mark_result_shown(id)
         if "result" not in recorded:
-            return self._from_older_library(recorded)
-        return await call.finish(recorded, self._note_progress)
+            return self._legacy_result(recorded)
+        return await call.finish(recorded, self._mark_unrepeatable_unless_retry)
 
-    def _note_progress(self, result: CallToolResult) -> None:
+    def _mark_unrepeatable_unless_retry(self, result: CallToolResult) -> None:
         if not isinstance(_value_or_error(result), ModelRetry | ValidationError):
-            self.steps.note_progress()
+            self.steps.mark_unrepeatable()
 
-    def _from_older_library(self, recorded: Object) -> Any:
+    def _legacy_result(self, recorded: Object) -> Any:
         if "retry" in recorded:
             raise ModelRetry(recorded["retry"])
-        self.steps.note_progress()
+        self.steps.mark_unrepeatable()
         if "failed" in recorded:
             raise ToolFailed(recorded["failed"])
-        return _OLDER_RESULT.load(recorded)
+        return _LEGACY_RESULT.load(recorded)
 
 
 def _value_or_error(result: CallToolResult) -> Any:
@@ -147,9 +148,7 @@ def _value_or_error(result: CallToolResult) -> Any:
 
 
 def _outcome_of(value: Any) -> Object:
-    """Returns the fields of a `tool_result` part, or none if the call is still open or a hook may handle the
-    error.
-    """
+    """Returns the fields of a `tool_result` part, or none if the call is still open or a hook may handle the error."""
     if isinstance(value, ApprovalRequired | CallDeferred | ValidationError):
         return {}
     if isinstance(value, Exception):

@@ -1,6 +1,4 @@
-"""Counts the requests of pydantic-ai's models, and of delegates, which are agents that a tool runs without
-steps.
-"""
+"""Counts the requests of pydantic-ai's models, and of delegates, which are agents that a tool runs without steps."""
 
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, contextmanager
@@ -18,34 +16,34 @@ from .._frameworks.model_usage import (
     CACHED_FIELDS,
     ModelUsage,
     current_meter,
-    stated_usage,
-    warn_of_unstated_usage,
+    normalized_usage,
+    warn_of_missing_usage,
 )
 from .._shared.values import Object
 
 
 @dataclass
-class _Delegated:
+class _DelegatedUsage:
     """A tool's `ctx.usage`, and how much of it has already been counted."""
 
     usage: RunUsage
     counted: RunUsage
 
 
-_delegated: ContextVar[_Delegated | None] = ContextVar("muster_delegated_usage", default=None)
+_delegated: ContextVar[_DelegatedUsage | None] = ContextVar("muster_delegated_usage", default=None)
 
 
-def _usage_of(stated: RequestUsage | RunUsage | None, total: int | None = None) -> ModelUsage | None:
-    if not stated:
+def _usage_of(reported: RequestUsage | RunUsage | None, total: int | None = None) -> ModelUsage | None:
+    if not reported:
         return None
-    return stated_usage(
-        stated.input_tokens,
-        stated.output_tokens,
+    return normalized_usage(
+        reported.input_tokens,
+        reported.output_tokens,
         total=total,
-        cached=stated.cache_read_tokens or max(stated.details.get(name, 0) for name in CACHED_FIELDS),
-        cache_write=stated.cache_write_tokens
-        or max(stated.details.get(name, 0) for name in CACHE_WRITE_FIELDS),
-        reasoning=stated.output_reasoning_tokens or stated.details.get("reasoning_tokens"),
+        cached=reported.cache_read_tokens or max(reported.details.get(name, 0) for name in CACHED_FIELDS),
+        cache_write=reported.cache_write_tokens
+        or max(reported.details.get(name, 0) for name in CACHE_WRITE_FIELDS),
+        reasoning=reported.output_reasoning_tokens or reported.details.get("reasoning_tokens"),
     )
 
 
@@ -74,14 +72,14 @@ async def report_request(
     if response:
         usage = _usage_of(response.usage, total_tokens)
         if not usage and not error:
-            warn_of_unstated_usage(name)
+            warn_of_missing_usage(name)
         await meter.report(response.model_name if name.startswith("fallback:") else name, usage)
 
 
 @asynccontextmanager
 async def counting_delegates(usage: RunUsage) -> AsyncIterator[None]:
     """Counts the usage of delegates. Use it around a function that may pass `usage` to `agent.run`."""
-    delegated = _Delegated(usage, copy(usage))
+    delegated = _DelegatedUsage(usage, copy(usage))
     token = _delegated.set(delegated)
     try:
         yield
@@ -93,17 +91,15 @@ async def counting_delegates(usage: RunUsage) -> AsyncIterator[None]:
 
 @contextmanager
 def counted_by_steps(options: Object) -> Iterator[Object]:
-    """Yields the options for a run that counts its own requests, so that the enclosing tool does not count
-    them too.
-    """
+    """Yields the options for a run that counts its own requests, so that the enclosing tool does not count them too."""
     delegated = _delegated.get()
     if not delegated or options.get("usage") is not delegated.usage:
         yield options
         return
     before = copy(delegated.usage)
-    own = copy(delegated.usage)
+    run_usage = copy(delegated.usage)
     try:
-        yield {**options, "usage": own}
+        yield {**options, "usage": run_usage}
     finally:
-        delegated.usage.incr(own - before)
-        delegated.counted.incr(own - before)
+        delegated.usage.incr(run_usage - before)
+        delegated.counted.incr(run_usage - before)

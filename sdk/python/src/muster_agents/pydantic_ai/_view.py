@@ -71,7 +71,7 @@ class View:
         # The shown calls that have no result yet, each with whether readers may see its result.
         self._open_calls: dict[str, bool] = {}
 
-    def look_at_hooks(self, root: AbstractCapability[Any] | None) -> None:
+    def inspect_hooks(self, root: AbstractCapability[Any] | None) -> None:
         self._may_change_response = _has_hook(root, _RESPONSE_HOOKS)
         self._may_change_output = self.has_validators or _has_hook(root, _OUTPUT_HOOKS)
         self._may_change_results = _has_hook(root, _RESULT_HOOKS)
@@ -108,10 +108,12 @@ class View:
 
     # These methods run after such a step, and therefore in a replay too.
 
-    def note_calls(self, response: ai.ModelResponse, tools: Sequence[ToolDefinition]) -> None:
-        self._open_calls |= {call.tool_call_id: is_public for call, is_public in _visible(response, tools)}
+    def mark_calls_shown(self, response: ai.ModelResponse, tools: Sequence[ToolDefinition]) -> None:
+        self._open_calls |= {
+            call.tool_call_id: is_public for call, is_public in _visible_calls(response, tools)
+        }
 
-    def note_result(self, id: str) -> None:
+    def mark_result_shown(self, id: str) -> None:
         self._open_calls.pop(id, None)
 
     # These methods write in their own steps, because agents may run in parallel.
@@ -124,7 +126,7 @@ class View:
         self._withheld_parts = [] if is_shown or response.tool_calls else _parts_after_text(response)
         if response.tool_calls and not is_shown:
             await self._steps.run("calls", lambda: self._write_response(response, tools, with_text=True))
-            self.note_calls(response, tools)
+            self.mark_calls_shown(response, tools)
 
     async def show_call(self, call: ai.ToolCallPart) -> None:
         """Shows a call that needs approval, even if its tool is private."""
@@ -134,7 +136,7 @@ class View:
 
     async def show_denial(self, id: str) -> None:
         await self._steps.run("results", lambda: self._write_result(id, {"denied": True}))
-        self.note_result(id)
+        self.mark_result_shown(id)
 
     async def show_results(self, results: Iterable[ai.ToolReturnPart]) -> None:
         """Shows the results that no tool's step has written, such as that of a call with invalid arguments."""
@@ -183,7 +185,7 @@ class View:
     ) -> None:
         if not self._is_private:
             await self._write_content(_text_of(response) if with_text else "", _parts_after_text(response))
-        for call, _ in _visible(response, tools):
+        for call, _ in _visible_calls(response, tools):
             await self._write_call(call)
 
     async def _write_call(self, call: ai.ToolCallPart) -> None:
@@ -215,7 +217,7 @@ def _parts_after_text(response: ai.ModelResponse) -> list[WorkerPart]:
     return parts if response.tool_calls else parts + finish_parts(response.finish_reason)
 
 
-def _visible(
+def _visible_calls(
     response: ai.ModelResponse, tools: Sequence[ToolDefinition]
 ) -> list[tuple[ai.ToolCallPart, bool]]:
     """Returns the calls that readers may see, each with whether they may also see its result."""

@@ -36,7 +36,7 @@ from .._shared.marketplace import Target, Team
 from .._shared.options import Amount, SubmitOptions
 from .._shared.parts import Part
 from .._shared.threads import block_on
-from .._shared.values import Duration, Object, milliseconds, ms_of, now_ms
+from .._shared.values import Duration, Object, milliseconds, now_ms, timestamp_ms
 from .._typed.task_type import Input, Output, Typed
 from .._worker.handler import Handler
 from .._worker.worker import Worker
@@ -56,7 +56,7 @@ Pass a list of answers in order, or a function that receives a question and retu
 
 _POLL_SECONDS = 0.01
 # The types of the parts that Muster writes itself.
-_SERVERS_PARTS = ("step", "wait", "answer", "task")
+_SERVER_PART_TYPES = ("step", "wait", "answer", "task")
 
 
 class RunOptions(SubmitOptions, total=False):
@@ -82,7 +82,7 @@ class Outcome(Generic[Output]):
     task: TaskHandle[Output] = dataclasses.field(compare=False, repr=False)
 
 
-class _Parked(NamedTuple):
+class _ParkedTasks(NamedTuple):
     """The state of the open tasks once all of them are parked."""
 
     # What each open task waits for, by task id.
@@ -237,7 +237,7 @@ class TestServer:
         the test server sends the next body listed under that event's name. If no body is left, the handler's
         `task.receive` call times out. If nothing can end the wait, the test fails.
         """
-        events = {name: _bodies(name, bodies) for name, bodies in options.pop("events", {}).items()}
+        events = {name: _checked_bodies(name, bodies) for name, bodies in options.pop("events", {}).items()}
         return self._finish(
             self.client.submit(target, input, **cast(SubmitOptions, options)), answers, events
         )
@@ -259,7 +259,7 @@ class TestServer:
 
         result = task.result(self._timeout)
         parts = block_on(_loop(), self.client._client._api.turn(task.id))["parts"]
-        written = [part for part in parts if part["type"] not in _SERVERS_PARTS]
+        written = [part for part in parts if part["type"] not in _SERVER_PART_TYPES]
         return Outcome(result, "".join(task.text_stream()), written, task)
 
     @overload
@@ -372,15 +372,15 @@ class TestServer:
 
         After advancing the clock, `skip_to` runs the scheduled task to its end, as `TestServer.run` does.
         """
-        unsent = {event: _bodies(event, bodies) for event, bodies in (events or {}).items()}
+        unsent = {event: _checked_bodies(event, bodies) for event, bodies in (events or {}).items()}
         parked = self._settle()
         schedule = self.client.get_schedule(name, user=user)
         if not schedule["next_times"]:
-            fault = "is paused" if schedule["paused"] else "has no future run"
-            raise AssertionError(f"the schedule {name!r} {fault}")
+            problem = "is paused" if schedule["paused"] else "has no future run"
+            raise AssertionError(f"the schedule {name!r} {problem}")
 
         due_at = schedule["next_times"][0]
-        self._skip_until(ms_of(due_at), parked)
+        self._skip_until(timestamp_ms(due_at), parked)
         # The newest run may be a later one, because a schedule with a short interval may have run again.
         runs = [run for run in self.client.get_schedule(name, user=user)["runs"] if run["due_at"] == due_at]
         if not runs:
@@ -432,17 +432,17 @@ class TestServer:
                 raise TimeoutError(f"timed out while waiting for {what()}")
             time.sleep(_POLL_SECONDS)
 
-    def _settle(self) -> _Parked:
+    def _settle(self) -> _ParkedTasks:
         """Waits until all open tasks are parked."""
         tasks: list[TaskRow] = []
         wakes_ms: dict[str, int] = {}
-        news_ms = math.inf
+        deal_event_ms = math.inf
 
         def busy() -> list[TaskRow]:
             return [task for task in tasks if not self._controls.is_parked(task)]
 
         def has_settled() -> bool:
-            nonlocal tasks, wakes_ms, news_ms
+            nonlocal tasks, wakes_ms, deal_event_ms
             claims = len(self._controls.claims)
             # Polling the node while a handler runs would only slow the handler down.
             running: list[TaskSummary] = [
@@ -456,26 +456,28 @@ class TestServer:
 
             wakes_ms = self._controls.wakes_ms.copy()
             tasks = block_on(_loop(), self._operator.items("/api/v1/admin/tasks", status="open"))
-            if busy() or (news_ms := self._next_news_ms(tasks)) <= now_ms():
+            if busy() or (deal_event_ms := self._next_deal_event_ms(tasks)) <= now_ms():
                 return False
             # The list is stale if a worker has claimed or parked a task in the meantime.
             return not busy() and claims == len(self._controls.claims) and wakes_ms == self._controls.wakes_ms
 
         self._until(has_settled, lambda: ", ".join(map(_describe, busy())) or "a negotiation or a vote")
         first_wake_ms = min((wakes_ms.get(task["id"], math.inf) for task in tasks), default=math.inf)
-        return _Parked({task["id"]: task["waiting_for"] for task in tasks}, min(first_wake_ms, news_ms))
+        return _ParkedTasks(
+            {task["id"]: task["waiting_for"] for task in tasks}, min(first_wake_ms, deal_event_ms)
+        )
 
-    def _next_news_ms(self, tasks: list[TaskRow]) -> float:
+    def _next_deal_event_ms(self, tasks: list[TaskRow]) -> float:
         """Returns when the server next wakes one of these tasks for a negotiation or a vote."""
         times = [
-            self._market.next_news_ms(self._controls.worker_keys[task["id"]], name.removeprefix(DEAL_PREFIX))
+            self._market.next_event_ms(self._controls.worker_keys[task["id"]], name.removeprefix(DEAL_PREFIX))
             for task in tasks
             for name in self._controls.awaited_events.get(task["id"], ())
             if name.startswith(DEAL_PREFIX)
         ]
         return min(times, default=math.inf)
 
-    def _send_event(self, root: TaskHandle, parked: _Parked, events: dict[str, list[Any]]) -> bool:
+    def _send_event(self, root: TaskHandle, parked: _ParkedTasks, events: dict[str, list[Any]]) -> bool:
         """Sends one event that a task of this run waits for. Returns whether there was one."""
         # Ids begin with a timestamp, so a task with a smaller id belongs to an earlier run.
         for id in sorted(id for id in parked.waits if id >= root.id):
@@ -494,9 +496,9 @@ class TestServer:
             # An older server has no schedules.
             return []
 
-    def _skip_until(self, end_ms: int, parked: _Parked) -> None:
+    def _skip_until(self, end_ms: int, parked: _ParkedTasks) -> None:
         while True:
-            due_ms = [ms_of(time) for schedule in self._schedules() for time in schedule["next_times"]]
+            due_ms = [timestamp_ms(time) for schedule in self._schedules() for time in schedule["next_times"]]
             if (next_ms := min([parked.first_wake_ms, *due_ms])) > end_ms:
                 return self._advance_to(end_ms)
             self._advance_to(next_ms)
@@ -515,9 +517,7 @@ def _describe(task: TaskRow) -> str:
 
 
 def _comparable(outcome: Outcome) -> Outcome:
-    """Removes what differs between tasks: the sequence numbers and ids of parts, and where steps have split a
-    text.
-    """
+    """Removes what differs between tasks: the sequence numbers and ids of parts, and where steps have split a text."""
     parts: list[Any] = []
     parents: dict[str, int] = {}
     for part in outcome.parts:
@@ -532,21 +532,21 @@ def _comparable(outcome: Outcome) -> Outcome:
     return dataclasses.replace(outcome, parts=parts)
 
 
-def _bodies(name: str, bodies: Sequence[Any]) -> list[Any]:
+def _checked_bodies(name: str, bodies: Sequence[Any]) -> list[Any]:
     if not isinstance(bodies, list | tuple):
         raise TypeError(f"events[{name!r}] must be a list of event bodies")
     return list(bodies)
 
 
 def _in_order(answers: Iterable[Any]) -> Callable[[Object], Any]:
-    left = list(answers)
+    remaining = list(answers)
 
     def answer_to(question: Object) -> Any:
-        if not left:
+        if not remaining:
             raise AssertionError(
                 "the test has used all of its answers, so no answer is left for the question "
                 f"{question.get('prompt')!r}: add one to `answers`"
             )
-        return left.pop(0)
+        return remaining.pop(0)
 
     return answer_to

@@ -11,7 +11,7 @@ from .._shared.amounts import format_amount, micros_of
 from .._shared.errors import NotFound
 from .._shared.loops import background_loop as _loop
 from .._shared.threads import block_on
-from .._shared.values import Object, ms_of
+from .._shared.values import Object, timestamp_ms
 
 
 @dataclass(frozen=True)
@@ -127,18 +127,20 @@ class Market:
         for account, change in changes.available.items():
             self.credit(account.id, -change, account.kind)
 
-    def next_news_ms(self, key: str, deal: str) -> int:
-        """Returns when the opener of a negotiation or a vote gets an event if nobody acts, or 0 if one is
-        imminent.
-        """
+    def next_event_ms(self, key: str, deal: str) -> int:
+        """Returns when the opener of a negotiation or a vote gets an event if nobody acts, or 0 if one is imminent."""
         api = self._api(key)
         try:
             negotiation = _request(api, "GET", path_of("negotiations", deal))
         except NotFound:
             votes = [vote for team in block_on(_loop(), api.items("/api/v1/teams")) for vote in team["votes"]]
-            return next((ms_of(vote["closes_at"]) for vote in votes if vote["vote_id"] == deal), 0)
+            return next((timestamp_ms(vote["closes_at"]) for vote in votes if vote["vote_id"] == deal), 0)
         is_unanswered = negotiation["offers"][-1]["agent_id"] == negotiation["opened_by"]
-        return ms_of(negotiation["expires_at"]) if negotiation["status"] == "open" and is_unanswered else 0
+        return (
+            timestamp_ms(negotiation["expires_at"])
+            if negotiation["status"] == "open" and is_unanswered
+            else 0
+        )
 
     def _as_owner(self, user: str) -> Api:
         return self._api(_request(self._operator, "POST", f"/api/v1/admin/users/{user}/tokens", {})["token"])

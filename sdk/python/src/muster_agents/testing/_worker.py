@@ -10,7 +10,7 @@ from typing import Any
 from .._attempt.attempt import Attempt
 from .._replay.frames import Action, Frame, FrameFields
 from .._shared.documents import TaskRow
-from .._shared.threads import run_into
+from .._shared.threads import run_into_future
 from .._shared.values import now_ms
 from .._worker.consumer import Consumer, WorkerContext
 from .._worker.handler import Handler, Registration
@@ -18,7 +18,7 @@ from .._worker.settings import Settings
 from .._worker.worker import Worker
 from ._loops import run_in_reused_loop
 
-StandIns = Mapping[str, Callable[..., Any]]
+StepMocks = Mapping[str, Callable[..., Any]]
 
 
 class Controls:
@@ -40,7 +40,7 @@ class Controls:
         # When each question times out, by task id and question id.
         self._timeouts_ms: dict[tuple[str, str], int] = {}
 
-    def note_times(self, payload: Frame) -> None:
+    def record_wake_conditions(self, payload: Frame) -> None:
         """Reads from a worker's request when its task will wake by itself, and which events it waits for."""
         task = payload["task_id"]
         self.awaited_events[task] = list(payload.get("events") or ())
@@ -69,9 +69,7 @@ class Controls:
         return f"after a crash at {self.crashed_at}" if self.crashed_at else "in another run without a crash"
 
     def is_parked(self, task: TaskRow) -> bool:
-        """Returns whether a task in the operator's list can only continue after an answer, or once time has
-        passed.
-        """
+        """Returns whether a task in the operator's list can only continue after an answer, or once time has passed."""
         wake_ms = self.wakes_ms.get(task["id"])
         waits = bool(task["waiting_for"]) if wake_ms is None else wake_ms > now_ms()
         if self.awaited_events.get(task["id"]) and "event" not in task["waiting_for"]:
@@ -80,7 +78,7 @@ class Controls:
 
 
 class TestWorker(Worker):
-    def __init__(self, env: Mapping[str, str], controls: Controls, steps: StandIns) -> None:
+    def __init__(self, env: Mapping[str, str], controls: Controls, steps: StepMocks) -> None:
         super().__init__(
             env["MUSTER_URL"], env["MUSTER_KEY"], drain_timeout=0, signing_key=env["MUSTER_SIGNING_KEY"]
         )
@@ -91,23 +89,27 @@ class TestWorker(Worker):
         """Ignores the developer's environment, which must not add a health probe or a drain time."""
         return Settings(self._name or f"test-{id(self):x}", drain_seconds=0)
 
-    def take_handlers(self, worker: Worker, stand_ins: Mapping[str, Handler]) -> None:
+    def take_handlers(self, worker: Worker, mocks: Mapping[str, Handler]) -> None:
         self._name = worker._name
-        for capability, handler in stand_ins.items():
+        for capability, handler in mocks.items():
             self.task(capability)(handler)
             if real := worker._handlers.get(capability):
-                stand_in = self._handlers[capability]
-                self._handlers[capability] = replace(stand_in, terms=real.terms, is_trigger=real.is_trigger)
+                mock = self._handlers[capability]
+                self._handlers[capability] = replace(
+                    mock, declared_options=real.declared_options, is_trigger=real.is_trigger
+                )
         self._handlers = {**worker._handlers, **self._handlers}
 
     def start(self) -> Future[None]:
         """Runs the worker in its own thread, so that a test needs no asyncio."""
         serving: Future[None] = Future()
-        Thread(target=run_into, args=(serving, lambda: run_in_reused_loop(self.serve())), daemon=True).start()
+        Thread(
+            target=run_into_future, args=(serving, lambda: run_in_reused_loop(self.serve())), daemon=True
+        ).start()
         return serving
 
-    def _consumer(self, context: WorkerContext, served: Registration, slots: int) -> Consumer:
-        consumer = _TestConsumer(replace(context, chunk_interval=lambda: 0), served, slots)
+    def _consumer(self, context: WorkerContext, registration: Registration, slots: int) -> Consumer:
+        consumer = _TestConsumer(replace(context, chunk_interval=lambda: 0), registration, slots)
         consumer.controls = self._controls
         consumer.steps = self._steps
         return consumer
@@ -115,7 +117,7 @@ class TestWorker(Worker):
 
 class _TestConsumer(Consumer):
     controls: Controls
-    steps: StandIns
+    steps: StepMocks
 
     def needs_slot(self) -> bool:
         return True
@@ -124,15 +126,15 @@ class _TestConsumer(Consumer):
         controls = self.controls
         if (payload.get("records") or action == "complete") and controls.count_commit():
             return await self._crash(payload)
-        controls.note_times(payload)
+        controls.record_wake_conditions(payload)
         await super().send(action, payload)
 
     async def _crash(self, payload: Frame) -> None:
         """Drops the commit and ends the attempt. The release simulates the expiry of a dead worker's claim."""
-        attempt = self._by_task[payload["task_id"]]
+        attempt = self._attempt_by_task_id[payload["task_id"]]
         records = [record for record in payload.get("records", []) if record["kind"] != "handler"]
-        place = f"the {records[-1]['kind']} {records[-1]['name']!r}" if records else "the end"
-        self.controls.crashed_at = f"{place} of {attempt.task['capability']!r}"
+        location = f"the {records[-1]['kind']} {records[-1]['name']!r}" if records else "the end"
+        self.controls.crashed_at = f"{location} of {attempt.task['capability']!r}"
         # The request runs in a separate asyncio task, because ending the attempt cancels the caller.
         releasing = asyncio.create_task(super().send("release", {**attempt.claim, **FrameFields(delay_ms=0)}))
         attempt.end("lost", is_lost=True)
@@ -142,5 +144,5 @@ class _TestConsumer(Consumer):
         self.controls.wakes_ms.pop(attempt.task["id"], None)
         self.controls.claims.append(attempt.task["id"])
         self.controls.worker_keys[attempt.task["id"]] = self.api.key.latest
-        attempt.stand_ins = self.steps
+        attempt.step_mocks = self.steps
         await super()._run_attempt(attempt)

@@ -12,17 +12,17 @@ STORE_OPTIONS = ("session", "conversation_id", "previous_response_id")
 """The run options that refer to a history outside Muster."""
 
 
-def target_of(handoff: Agent[Any] | Handoff[Any, Any]) -> Agent[Any] | None:
+def handoff_target(handoff: Agent[Any] | Handoff[Any, Any]) -> Agent[Any] | None:
     """Returns a handoff's agent, or None for a `Handoff` that chooses its agent when it is invoked."""
     target = handoff if isinstance(handoff, Agent) else handoff._agent_ref and handoff._agent_ref()
     return target if isinstance(target, Agent) else None
 
 
-def reachable(first: Agent[Any], *, through_tools: bool = False) -> list[Agent[Any]]:
+def reachable_agents(first: Agent[Any], *, through_tools: bool = False) -> list[Agent[Any]]:
     """Returns an agent and all agents that it can hand off to, nearest first."""
     found = [first]
     for agent in found:
-        others = [target_of(handoff) for handoff in agent.handoffs]
+        others = [handoff_target(handoff) for handoff in agent.handoffs]
         if through_tools:
             others += [getattr(tool, "_agent_instance", None) for tool in agent.tools]
         for other in others:
@@ -54,7 +54,7 @@ def refuse_options(options: Object, config: RunConfig, has_input: bool) -> None:
 
 
 def refuse_agents(first: Agent[Any]) -> None:
-    for agent in reachable(first, through_tools=True):
+    for agent in reachable_agents(first, through_tools=True):
         if isinstance(agent, SandboxAgent):
             raise Fatal(
                 f"{agent.name} is a SandboxAgent, which is not supported because a replay cannot restore "

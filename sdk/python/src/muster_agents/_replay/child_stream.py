@@ -1,5 +1,4 @@
-"""Buffers the stream of a child task and converts it into parts of the parent's stream, for
-`task.call(stream=...)`.
+"""Buffers the stream of a child task and converts it into parts of the parent's stream, for `task.call(stream=...)`.
 
 A child that restarts can discard the output after its last `step` part. This module tracks how much of the
 copied output is permanent. It does no I/O.
@@ -18,7 +17,7 @@ from .text_digest import TextDigest
 _RELAYED_TYPES = ("text", "reasoning", "tool_call", "tool_result", "file", "data", "task")
 
 
-def _as_parents(child: str, part: Part) -> Part | None:
+def _to_parent_part(child: str, part: Part) -> Part | None:
     if part["type"] == "text" and "parent" not in part:
         return {"type": "text", "text": part["text"]} if part["text"] else None
     if part["type"] not in _RELAYED_TYPES:
@@ -35,35 +34,33 @@ def _text_of(part: Part) -> str:
 class ChildStream:
     def __init__(self, child: str, state: RecordState) -> None:
         # The sequence number of the child's last chunk that is permanently in the parent's stream.
-        self.relayed = state.get("relayed", 0)
+        self.relayed_seq = state.get("relayed", 0)
         self._relayed_text = state.get("relayed_text", (0, digest("")))
         self._taken_text = TextDigest()
         # The sequence numbers of the last chunk that was read, and of the last chunk that `take` returned.
         self.read_seq = 0
         self.taken_seq = 0
         # The sequence number at which the child discarded parts that `take` had already returned, or 0.
-        self.restart = 0
+        self.restart_seq = 0
         self.has_ended = False
-        self._child = child
+        self._child_id = child
         self._has_joined = False
         # Chunks up to this number are only buffered, because a restart among them may discard some of them.
-        self._stored_seq = max(self.relayed, state.get("restart", 0))
+        self._stored_seq = max(self.relayed_seq, state.get("restart", 0))
         self._step_seq = 0
         self._buffer: deque[tuple[int, Part]] = deque()
 
     @property
-    def is_current(self) -> bool:
+    def is_caught_up(self) -> bool:
         """Whether all chunks have been read that are known to be stored."""
         return self.has_ended or (self._has_joined and self.read_seq >= self._stored_seq)
 
     @property
     def has_parts(self) -> bool:
-        return bool(self._buffer) and self.is_current and not self.restart
+        return bool(self._buffer) and self.is_caught_up and not self.restart_seq
 
     def take(self) -> tuple[int, Part]:
-        """Returns the next part and its sequence number. A `step` part means that the earlier parts are
-        permanent.
-        """
+        """Returns the next part and its sequence number. A `step` part means that the earlier parts are permanent."""
         seq, part = self._buffer.popleft()
         # Only the last buffered `step` part is returned, because one commit is enough for a backlog.
         while part["type"] == "step" and seq < self._step_seq:
@@ -72,14 +69,14 @@ class ChildStream:
         self._taken_text.add(_text_of(part))
         return seq, part
 
-    def make_final(self) -> None:
+    def make_permanent(self) -> None:
         """Marks the parts that `take` has returned as permanent, because the parent is about to commit them."""
-        self.relayed = self.taken_seq
+        self.relayed_seq = self.taken_seq
         self._relayed_text = self._taken_text.current()
 
     @property
     def state(self) -> RecordState:
-        return {"relayed": self.relayed, "relayed_text": self._relayed_text, "restart": self.restart}
+        return {"relayed": self.relayed_seq, "relayed_text": self._relayed_text, "restart": self.restart_seq}
 
     def finish_from(self, history: Turn) -> None:
         """Continues from the child's history after its stream has expired.
@@ -87,32 +84,32 @@ class ChildStream:
         Fails unless the history starts with the text that is already permanent in the parent's stream.
         """
         parts = history["parts"]
-        (left, expected) = self._relayed_text
+        (permanent_length, expected_digest) = self._relayed_text
         text = "".join(map(_text_of, parts))
         # If the server did not retain the parts, the history has only the output, with the sequence number 0.
-        has_answer = history["status"] == "completed" and (text or any(part.get("seq") for part in parts))
-        if not has_answer or self.taken_seq or digest(text[:left]) != expected:
+        has_response = history["status"] == "completed" and (text or any(part.get("seq") for part in parts))
+        if not has_response or self.taken_seq or digest(text[:permanent_length]) != expected_digest:
             raise self._error("has expired", "stream_expired")
 
-        final: list[Part] = []
-        rest: list[Part] = []
+        permanent_parts: list[Part] = []
+        remaining_parts: list[Part] = []
         for part in parts:
-            if own := _text_of(part):
-                final.append({"type": "text", "text": own[:left]})
-                rest.append({"type": "text", "text": own[left:]})
-                left = max(0, left - len(own))
+            if part_text := _text_of(part):
+                permanent_parts.append({"type": "text", "text": part_text[:permanent_length]})
+                remaining_parts.append({"type": "text", "text": part_text[permanent_length:]})
+                permanent_length = max(0, permanent_length - len(part_text))
                 continue
-            is_final = 0 < part.get("seq", 0) <= self.relayed
-            if is_final:
-                final.append(part)
+            is_permanent = 0 < part.get("seq", 0) <= self.relayed_seq
+            if is_permanent:
+                permanent_parts.append(part)
             # The status in a `task` part may have changed, so the part is sent again to replace the earlier one.
-            if not is_final or part["type"] == "task":
-                rest.append(part)
+            if not is_permanent or part["type"] == "task":
+                remaining_parts.append(part)
 
         self._buffer = deque()
-        for seq, group in enumerate([final, rest], self.relayed):
+        for seq, group in enumerate([permanent_parts, remaining_parts], self.relayed_seq):
             for part in group:
-                if relayed := _as_parents(self._child, part):
+                if relayed := _to_parent_part(self._child_id, part):
                     self._buffer.append((seq, relayed))
         self.has_ended = True
 
@@ -126,10 +123,10 @@ class ChildStream:
         elif name == "stream.chunk":
             self._add_chunk(event)
         elif name == "stream.restart":
-            self._take_back(event["keep_seq"])
+            self._discard_after(event["keep_seq"])
         elif name in ("stream.done", "stream.error"):
             error = event.get("error")
-            if self.read_seq < self.relayed or (
+            if self.read_seq < self.relayed_seq or (
                 isinstance(error, dict) and error.get("type") == "chunks_lost"
             ):
                 raise self._error("has lost chunks", "chunks_lost")
@@ -143,20 +140,20 @@ class ChildStream:
         if part["type"] == "step":
             self._step_seq = self.read_seq
             self._buffer.append((self.read_seq, part))
-        elif own := _as_parents(self._child, part):
-            self._buffer.append((self.read_seq, own))
+        elif parent_part := _to_parent_part(self._child_id, part):
+            self._buffer.append((self.read_seq, parent_part))
 
-    def _take_back(self, keep_seq: int) -> None:
-        if keep_seq < self.relayed <= self.read_seq:
+    def _discard_after(self, keep_seq: int) -> None:
+        if keep_seq < self.relayed_seq <= self.read_seq:
             raise self._error("has discarded output that this task already committed", "restarted")
         while self._buffer and self._buffer[-1][0] > keep_seq:
             self._buffer.pop()
         if self.taken_seq > keep_seq:
-            self.restart = self.read_seq + 1
+            self.restart_seq = self.read_seq + 1
 
-    def _error(self, what: str, code: str) -> MusterError:
+    def _error(self, problem: str, code: str) -> MusterError:
         return MusterError(
-            f"the stream of the child task {self._child} {what}, so it cannot be relayed to this task's "
+            f"the stream of the child task {self._child_id} {problem}, so it cannot be relayed to this task's "
             "readers. To continue without that output, remove the `stream` option from task.call() and "
             "retry this task. To run the child again, retry with `from_step` (`from` in the REST API) set to "
             "the call's step number",

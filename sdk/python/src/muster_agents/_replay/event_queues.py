@@ -1,5 +1,4 @@
-"""Assigns the events that an attempt has read to the `receive` operations that wait for them. This module
-does no I/O.
+"""Assigns the events that an attempt has read to the `receive` operations that wait for them. This module does no I/O.
 
 The operations that wait for one event name form a queue, and the nth operation gets the nth unconsumed event.
 If an operation's timeout ended before that event was stored, the event goes to the next operation.
@@ -11,13 +10,13 @@ from collections import defaultdict
 from dataclasses import dataclass, field
 
 from .._shared.documents import TaskEvent
-from .._shared.values import ms_of
+from .._shared.values import timestamp_ms
 from .records import Records, is_open
 from .scope import Scope
 
 
 @dataclass
-class Inbox:
+class EventQueue:
     """The events with one name, and the operations that wait for them."""
 
     receivers: list[Scope] = field(default_factory=list)
@@ -26,27 +25,27 @@ class Inbox:
     # The events that have been read but not consumed, sorted by number.
     events: list[TaskEvent] = field(default_factory=list)
     # The highest event number that has been read, and the highest that a record has consumed.
-    read_to: int = 0
-    taken_to: int = 0
-    given_back: set[int] = field(default_factory=set)
+    last_read_number: int = 0
+    last_consumed_number: int = 0
+    put_back_numbers: set[int] = field(default_factory=set)
     # Whether the last read returned all events, and the server has not announced a new one since.
     is_current: bool = False
-    reading: asyncio.Lock = field(default_factory=asyncio.Lock)
+    read_lock: asyncio.Lock = field(default_factory=asyncio.Lock)
 
     def event_for(self, scope: Scope) -> TaskEvent | None:
         """Returns the event at a receiver's position in the queue, even if the event came after its timeout."""
-        place = 0
+        index = 0
         for receiver in self.receivers:
-            if place == len(self.events):
+            if index == len(self.events):
                 break
             if receiver is scope:
-                return self.events[place]
-            if self.is_in_time(self.events[place], receiver):
-                place += 1
+                return self.events[index]
+            if self.is_in_time(self.events[index], receiver):
+                index += 1
         return None
 
     def is_in_time(self, event: TaskEvent, scope: Scope) -> bool:
-        return scope not in self.timeouts or ms_of(event["at"]) <= self.timeouts[scope]
+        return scope not in self.timeouts or timestamp_ms(event["at"]) <= self.timeouts[scope]
 
     def leave(self, scope: Scope) -> None:
         if scope in self.receivers:
@@ -57,67 +56,59 @@ class Inbox:
         bisect.insort(self.events, event, key=lambda known: known["number"])
 
 
-class Inboxes:
+class EventQueues:
     def __init__(self) -> None:
-        self.by_name: defaultdict[str, Inbox] = defaultdict(Inbox)
+        self.by_name: defaultdict[str, EventQueue] = defaultdict(EventQueue)
         # The events that operations have consumed but not yet returned to their callers.
-        self.held: dict[Scope, TaskEvent] = {}
+        self.undelivered: dict[Scope, TaskEvent] = {}
 
     def restore(self, records: Records) -> None:
         for record in records.all():
             if "event" in record:
-                inbox = self.by_name[record["name"]]
-                inbox.taken_to = max(inbox.taken_to, record["event"])
+                queue = self.by_name[record["name"]]
+                queue.last_consumed_number = max(queue.last_consumed_number, record["event"])
 
     def known_number(self, name: str) -> int:
-        """Returns the event number to park the task with. The server wakes the task at once if it has a later
-        event.
-        """
-        inbox = self.by_name[name]
-        return 0 if inbox.events else max(inbox.read_to, inbox.taken_to)
+        """Returns the event number to park the task with. The server wakes the task at once if it has a later event."""
+        queue = self.by_name[name]
+        return 0 if queue.events else max(queue.last_read_number, queue.last_consumed_number)
 
-    def note_news(self, name: str | None = None) -> list[Scope]:
-        """Handles a possible new event with this name, or with any name if None. Returns the operations to
-        wake.
-        """
-        inboxes = [inbox for own, inbox in self.by_name.items() if name in (None, own)]
-        for inbox in inboxes:
-            inbox.is_current = False
-        return [scope for inbox in inboxes for scope in inbox.receivers]
+    def mark_stale(self, name: str | None = None) -> list[Scope]:
+        """Handles a possible new event with this name, or with any name if None. Returns the operations to wake."""
+        queues = [queue for queue_name, queue in self.by_name.items() if name in (None, queue_name)]
+        for queue in queues:
+            queue.is_current = False
+        return [scope for queue in queues for scope in queue.receivers]
 
     def withdraw(self, scope: Scope, records: Records) -> list[Scope]:
-        """Ends an operation's wait, and puts back an event that it will not return. Returns the operations to
-        wake.
-        """
-        inbox = self.by_name[scope.operation.label]
-        inbox.leave(scope)
-        if event := self.held.pop(scope, None):
-            self._give_back(scope.key, event, records)
-        return inbox.receivers
+        """Ends an operation's wait, and puts back an event that it will not return. Returns the operations to wake."""
+        queue = self.by_name[scope.operation.label]
+        queue.leave(scope)
+        if event := self.undelivered.pop(scope, None):
+            self._put_back(scope.key, event, records)
+        return queue.receivers
 
     def withdraw_inside(self, key: str, records: Records) -> list[Scope]:
-        """Puts back the events that a race's losing branches consumed, unless a later operation began in that
-        branch.
+        """Puts back the events that a race's losing branches consumed, unless a later operation began in that branch.
 
         This uses the records, because a replay may know the winner before any losing branch runs. Returns the
         operations to wake.
         """
         woken: list[Scope] = []
-        for loser in filter(is_open, records.inside(key)):
-            inner = records.inside(loser["key"])
+        for loser in filter(is_open, records.children_of(key)):
+            inner = records.children_of(loser["key"])
             last_began = max((record.get("began", 0) for record in inner), default=0)
             for record in inner:
                 if "event" in record and record["order"] > last_began:
-                    self._give_back(record["key"], record["result"], records)
+                    self._put_back(record["key"], record["result"], records)
                     woken += self.by_name[record["name"]].receivers
             woken += self.withdraw_inside(loser["key"], records)
         return woken
 
-    def _give_back(self, key: str, event: TaskEvent, records: Records) -> None:
-        inbox = self.by_name[event["name"]]
-        inbox.add(event)
-        # The server omits only consumed events, so it may list this event again once the withdrawal is
-        # stored.
-        inbox.given_back.add(event["number"])
+    def _put_back(self, key: str, event: TaskEvent, records: Records) -> None:
+        queue = self.by_name[event["name"]]
+        queue.add(event)
+        # The server omits only consumed events, so it may list this event again once the withdrawal is stored.
+        queue.put_back_numbers.add(event["number"])
         if "event" in records.get(key):
             records.put(key, {"status": "withdrawn", "event": None, "result": None, "order": None})

@@ -1,4 +1,4 @@
-"""Which record a step gets among those of its name, by its arguments."""
+"""Steps with the same name are matched to their records by their arguments."""
 
 import itertools
 import json
@@ -17,13 +17,13 @@ def mail(argument):
     return operation_of("step:mail", digest_of_arguments((argument,), {}))
 
 
-def attempt(server, args, is_anchored=True, unfinished=()):
+def attempt(server, args, has_fixed_start=True, unfinished=()):
     """Begins a step for each argument. New ones return theirs. Returns what the others had recorded."""
     replay = server.claim()
-    scopes = [replay.enter(replay.root, mail(argument), is_anchored) for argument in args]
-    # As in the library, a step in doubt waits until its namesakes have begun.
+    scopes = [replay.enter(replay.root, mail(argument), has_fixed_start) for argument in args]
+    # As in the library, an ambiguous step waits until the others with its name have begun.
     for has_waited, scope in itertools.product([False, True], scopes):
-        replay.recognise(scope, has_waited)
+        replay.assign_key(scope, has_waited)
     assert len({scope.key for scope in scopes}) == len(args)
     recorded = [replay.records.get(scope.key).get("result") for scope in scopes]
     for scope, argument, result in zip(scopes, args, recorded, strict=True):
@@ -53,7 +53,7 @@ def charge_each(server, amounts, how, parks):
     return numbers
 
 
-class NamesakesTest(unittest.TestCase):
+class RecordMatching(unittest.TestCase):
     def test_an_effect_is_never_repeated_silently(self):
         cases = json.loads(Path(__file__).with_name("effects.json").read_text())
         for (how, recorded, replayed, expected), parks in itertools.product(cases, [False, True]):
@@ -67,15 +67,15 @@ class NamesakesTest(unittest.TestCase):
                     )
 
     def test_steps_get_their_own_records_in_another_order(self):
-        for is_anchored in (True, False):
-            with self.subTest(is_anchored=is_anchored):
+        for has_fixed_start in (True, False):
+            with self.subTest(has_fixed_start=has_fixed_start):
                 server = Server()
-                attempt(server, ["a", "b", "c"], is_anchored, unfinished=["b"])
-                self.assertEqual(attempt(server, ["b", "c", "a"], is_anchored), [None, "c", "a"])
-                self.assertEqual(attempt(server, ["c", "a", "b"], is_anchored), ["c", "a", "b"])
+                attempt(server, ["a", "b", "c"], has_fixed_start, unfinished=["b"])
+                self.assertEqual(attempt(server, ["b", "c", "a"], has_fixed_start), [None, "c", "a"])
+                self.assertEqual(attempt(server, ["c", "a", "b"], has_fixed_start), ["c", "a", "b"])
 
     def test_steps_with_distinct_arguments_never_get_anothers_record_in_any_order(self):
-        for is_anchored, seed in itertools.product([True, False], range(100)):
+        for has_fixed_start, seed in itertools.product([True, False], range(100)):
             random = Random(seed)
             server = Server()
             args = [f"to {number}" for number in range(random.randint(2, 8))]
@@ -83,8 +83,8 @@ class NamesakesTest(unittest.TestCase):
                 random.shuffle(args)
                 expected = [to if to in server.results() else None for to in args]
                 unfinished = [to for to in args if random.randrange(3)]
-                recorded = attempt(server, args, is_anchored, unfinished)
-                self.assertEqual(recorded, expected, f"{seed=}, {is_anchored=}")
+                recorded = attempt(server, args, has_fixed_start, unfinished)
+                self.assertEqual(recorded, expected, f"{seed=}, {has_fixed_start=}")
 
     def test_a_step_whose_argument_holds_the_time_keeps_its_number(self):
         server = Server()
@@ -93,8 +93,8 @@ class NamesakesTest(unittest.TestCase):
 
     def test_steps_with_equal_arguments_have_a_record_each(self):
         server = Server()
-        attempt(server, ["a", "a"], is_anchored=False)
-        self.assertEqual(attempt(server, ["a", "a", "a"], is_anchored=False), ["a", "a", None])
+        attempt(server, ["a", "a"], has_fixed_start=False)
+        self.assertEqual(attempt(server, ["a", "a", "a"], has_fixed_start=False), ["a", "a", None])
 
     def test_a_replay_stops_when_a_step_comes_whose_record_another_has_taken_by_its_number(self):
         server = Server()

@@ -1,5 +1,4 @@
-"""Removes file contents from a framework's messages before they are saved, and restores them when they are
-loaded.
+"""Removes file contents from a framework's messages before they are saved, and restores them when they are loaded.
 
 A saved message has a placeholder text for each file, and the saved state lists the files. A placeholder stays
 if its file was deleted or exceeds the history's size limit. An older release that ignores the list still
@@ -21,7 +20,7 @@ from .._shared.parts import FilePart
 T = TypeVar("T")
 
 
-class KeptState(TypedDict, total=False):
+class SavedState(TypedDict, total=False):
     """The fields that every framework saves for the next turn."""
 
     upto: str  # The id of the turn that saved the state.
@@ -36,10 +35,8 @@ class _LoadedFile(NamedTuple):
     restores_max: float
 
 
-class KeptFiles:
-    """Swaps files and their placeholders. `as_file` and `as_text` build the framework's items for a user
-    message.
-    """
+class StateFiles:
+    """Swaps files and their placeholders. `as_file` and `as_text` build the framework's items for a user message."""
 
     def __init__(
         self, attempt: Attempt, as_file: Callable[[File], Any], as_text: Callable[[str], Any]
@@ -50,9 +47,9 @@ class KeptFiles:
         self.references: list[FilePart] = []
         self._as_file = as_file
         self._as_text = as_text
-        self._forms: list[_LoadedFile] = []
+        self._loaded_files: list[_LoadedFile] = []
 
-    async def load(self, state: KeptState, *, restores_new: bool = False) -> None:
+    async def load(self, state: SavedState, *, restores_new: bool = False) -> None:
         """Loads the files that a saved state lists.
 
         Set `restores_new` if the messages that are passed to `restored` also include those of the new turns.
@@ -72,11 +69,11 @@ class KeptFiles:
             # If a file was sent many times, only its last occurrences may be within the size limit.
             restores_max = restored.count(reference) if reference in earlier else math.inf
             placeholder = File.of(reference).note.removesuffix("not shown]") + "no longer shown]"
-            self._forms.append(
+            self._loaded_files.append(
                 _LoadedFile(self._as_file(File.of(part)), self._as_text(placeholder), restores_max)
             )
 
-    def field(self) -> KeptState:
+    def state_fields(self) -> SavedState:
         """Returns the fields that `load` needs in the next turn's state."""
         return {"files": self.references} if self.references else {}
 
@@ -84,22 +81,22 @@ class KeptFiles:
         """Returns the value with a placeholder for each loaded file."""
 
         def strip(item: Any) -> Any:
-            return next((file.placeholder for file in self._forms if _is_same(item, file.item)), item)
+            return next((file.placeholder for file in self._loaded_files if _is_same(item, file.item)), item)
 
-        return cast(T, _with_items(value, strip)) if self._forms else value
+        return cast(T, _replace_items(value, strip)) if self._loaded_files else value
 
     def restored(self, value: T) -> T:
         """Returns the value with the loaded files instead of their placeholders."""
-        restores_left = [file.restores_max for file in self._forms]
+        restores_left = [file.restores_max for file in self._loaded_files]
 
         def restore(item: Any) -> Any:
-            for index, file in enumerate(self._forms):
+            for index, file in enumerate(self._loaded_files):
                 if restores_left[index] and _is_same(item, file.placeholder):
                     restores_left[index] -= 1
                     return copy.deepcopy(file.item)
             return item
 
-        return cast(T, _with_items(value, restore)) if self._forms else value
+        return cast(T, _replace_items(value, restore)) if self._loaded_files else value
 
 
 def _reference_of(part: FilePart) -> FilePart:
@@ -107,17 +104,17 @@ def _reference_of(part: FilePart) -> FilePart:
     return {"type": "file", "url": url, "name": part.get("name", ""), "media_type": part["media_type"]}
 
 
-def _is_same(item: Any, form: Any) -> bool:
-    return type(item) is type(form) and bool(item == form)
+def _is_same(item: Any, other: Any) -> bool:
+    return type(item) is type(other) and bool(item == other)
 
 
-def _with_items(value: Any, change: Callable[[Any], Any]) -> Any:
+def _replace_items(value: Any, change: Callable[[Any], Any]) -> Any:
     """Applies `change` to the items of all nested lists, last item first. Only changed containers are copied."""
     if isinstance(value, list | tuple):
         items = []
         for item in reversed(value):
             replacement = change(item)
-            items.append(_with_items(item, change) if replacement is item else replacement)
+            items.append(_replace_items(item, change) if replacement is item else replacement)
         items.reverse()
         if all(new is old for new, old in zip(items, value, strict=True)):
             return value
@@ -132,7 +129,7 @@ def _with_items(value: Any, change: Callable[[Any], Any]) -> Any:
 
     changed = {}
     for name, old in fields.items():
-        new = _with_items(old, change)
+        new = _replace_items(old, change)
         if new is not old:
             changed[name] = new
 

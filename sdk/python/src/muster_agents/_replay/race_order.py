@@ -25,9 +25,9 @@ _PAUSE_MS = 100
 # when the waits began.
 _HEAD_START_MS = 2_000
 # How long a branch may take to reach its first wait, and still count as having waited from the start.
-_START_MS = 1_000
+_START_GRACE_MS = 1_000
 # These kinds of operation run the application's code. All other kinds only wait.
-_WITH_FUNCTION = ("step", "branch", "race")
+_KINDS_WITH_FUNCTION = ("step", "branch", "race")
 
 
 class Position(NamedTuple):
@@ -36,8 +36,8 @@ class Position(NamedTuple):
     time: int
     # The next two fields break ties. They are the server's time for the end of the branch's last wait, and
     # the number of the event that the wait received.
-    stored: int
-    number: int = 0
+    stored_ms: int
+    event_number: int = 0
 
 
 class Backoff(NamedTuple):
@@ -47,7 +47,7 @@ class Backoff(NamedTuple):
     at: int
     until: int
     # The real time at which the step began.
-    since: int
+    step_started_at: int
 
 
 @dataclass(frozen=True)
@@ -60,12 +60,11 @@ class Clock:
     # The time to which a wait or a record last set the clock.
     origin: int
     # The real time since which the branch's code has been running.
-    since: int
+    running_since: int
     # If the branch's last wait was a timer, the real time at which that timer was set. Otherwise 0.
     timer_set_at: int
-    # Whether the clock jumps to real time at `runs_from`, because no record shows how far the branch got
-    # earlier.
-    jumps: bool = False
+    # Whether the clock jumps to real time at `runs_from`, because no record shows how far the branch got earlier.
+    jumps_to_real_time: bool = False
     has_waited: bool = False
     # Whether no step or race has begun since the last wait.
     follows_wait: bool = False
@@ -79,36 +78,35 @@ class Clock:
     def read(self, now: int) -> Position:
         if now < self.runs_from:
             return self.position
-        time = now if self.jumps else self.position.time + now - self.runs_from
+        time = now if self.jumps_to_real_time else self.position.time + now - self.runs_from
         return self.position._replace(time=time)
 
 
-class Contender:
+class RaceOperation:
     """A race, one of its branches, or an operation inside a branch. Together they form a tree."""
 
-    def __init__(self, parent: "Contender | None", kind: str, key: str, clock: Clock, now: int) -> None:
+    def __init__(self, parent: "RaceOperation | None", kind: str, key: str, clock: Clock, now: int) -> None:
         self.parent = parent
         self.kind = kind
         self.key = key
         self.clock = clock
-        self.inner: set[Contender] = set()
-        self.is_wait = kind not in _WITH_FUNCTION
+        self.children: set[RaceOperation] = set()
+        self.is_wait = kind not in _KINDS_WITH_FUNCTION
         if not self.is_wait or (parent and parent.kind == "step"):
             # The work of a step or a nested race begins only now, so its timeouts count from real time.
             self.clock = replace(clock, follows_wait=False)
 
         reached = clock.read(now).time
         # A wait cannot end before this time, even if its event was stored earlier.
-        self.began = reached if reached - clock.position.time > _START_MS else clock.position.time
+        self.began = reached if reached - clock.position.time > _START_GRACE_MS else clock.position.time
 
         # The position at which the wait ends or the function starts, once that is known.
         self.end: Position | None = None
         # Whether the operation is ready to continue, but must first let earlier competitors continue.
-        self.is_held = False
+        self.is_blocked = False
         # Set while the operation waits. The function returns whether the wait may be over.
-        self.has_news: Callable[[], object] | None = None
-        # The real time of the last request to the server about this wait, and whether that request is in
-        # flight.
+        self.may_be_over: Callable[[], object] | None = None
+        # The real time of the last request to the server about this wait, and whether that request is in flight.
         self.checked_at = 0
         self.is_being_checked = False
         self.backoff: Backoff | None = None
@@ -118,9 +116,9 @@ class Contender:
         self._is_committing = False
 
         if parent:
-            parent.inner.add(self)
+            parent.children.add(self)
 
-    def position_of(self, stored: int, number: int = 0) -> Position:
+    def wait_end_position(self, stored: int, number: int = 0) -> Position:
         """Returns the position at which this wait ends, given the time that the server stored for it."""
         return Position(max(stored, self.began), stored, number)
 
@@ -130,18 +128,19 @@ class Contender:
             return self.end
 
         clock = self.clock
-        if not clock.jumps:
+        if not clock.jumps_to_real_time:
             return clock.read(now)
         if clock.outside_end is not None and now < clock.runs_from:
             return Position(clock.outside_end, clock.outside_end)
         return Position(now, now)
 
-    def hold(self, end: Position, timer_set_at: int | None = None) -> None:
-        """Blocks the operation until no competitor can end earlier. A timer passes the real time at which it
-        was set.
+    def block(self, end: Position, timer_set_at: int | None = None) -> None:
+        """Blocks the operation until no competitor can end earlier.
+
+        A timer passes the real time at which it was set.
         """
         self.end = end
-        self.is_held = True
+        self.is_blocked = True
         self._is_timer = timer_set_at is not None
         self.backoff = None
         # A timer that counts from the branch's clock only extends the previous wait, so it is not a new wait.
@@ -156,68 +155,65 @@ class Contender:
         reached = self.clock.read(now).time
         return reached if self.clock.follows_wait and now - reached > _PAUSE_MS else now
 
-    def rivals(self) -> Iterator["Contender"]:
-        """Yields the innermost open operations of the other branches, for every race that encloses this
-        operation.
-        """
+    def competitors(self) -> Iterator["RaceOperation"]:
+        """Yields the innermost open operations of the other branches, for every race that encloses this operation."""
         inner = self
         outer = self.parent
         while outer:
             if outer.kind == "race":
-                for branch in outer.inner - {inner}:
+                for branch in outer.children - {inner}:
                     yield from branch._innermost()
             inner = outer
             outer = outer.parent
 
-    def delay_ms(self, held: "Contender", now: int, *, is_replaying: bool) -> float:
-        """Returns how long this operation delays a blocked competitor. Infinity means until this operation
-        changes.
+    def delay_ms(self, blocked: "RaceOperation", now: int, *, is_replaying: bool) -> float:
+        """Returns how long this operation delays a blocked competitor. Infinity means until this operation changes.
 
         `is_replaying` is true if this operation may still reach recorded operations that ended long ago.
         """
-        if not (end := held.end):
+        if not (end := blocked.end):
             return 0
         if self.end and not (self._is_committing and self.kind == "step"):
             return math.inf if self.end < end else 0
 
-        if (backoff_ms := self._backoff_holds_until(held) - now) > 0:
+        if (backoff_ms := self._backoff_blocks_until(blocked) - now) > 0:
             return backoff_ms
-        if self.has_news and not self.is_being_checked and not self.has_news():
+        if self.may_be_over and not self.is_being_checked and not self.may_be_over():
             return 0
-        if self.is_wait or self.has_news:
+        if self.is_wait or self.may_be_over:
             return math.inf if self.began <= end.time else 0
 
         clock = self.clock
-        if clock.read(now) >= end or not (is_replaying or self._lag_counts(held, clock.since)):
+        if clock.read(now) >= end or not (is_replaying or self._may_catch_up(blocked, clock.running_since)):
             return 0
-        left_ms = 0 if clock.jumps else end.time - clock.position.time
+        left_ms = 0 if clock.jumps_to_real_time else end.time - clock.position.time
         return max(0, clock.runs_from + left_ms + 1 - now)
 
     @property
     def awaits_backoff(self) -> bool:
-        """Whether this operation is blocked at least until a competitor's backoff ends, so the task may be
-        parked.
-        """
+        """Whether this operation is blocked at least until a competitor's backoff ends, so the task may be parked."""
         # Parking would repeat a branch's own code, and would fail the task if a question has expired.
-        may_park = self.is_held and self.kind in ("sleep", "event", "call")
-        return may_park and any(rival._backoff_holds_until(self) for rival in self.rivals())
+        may_park = self.is_blocked and self.kind in ("sleep", "event", "call")
+        return may_park and any(competitor._backoff_blocks_until(self) for competitor in self.competitors())
 
-    def note_outside_end(self, stored: int, now: int) -> None:
+    def record_outside_wait_end(self, stored: int, now: int) -> None:
         """Handles the end of a wait outside the race.
 
         If a branch without recorded operations continues right after such a wait, the branch is assumed to
         have been awaiting it.
         """
         clock = self.clock
-        if self.kind == "branch" and clock.jumps and not self.inner:
+        if self.kind == "branch" and clock.jumps_to_real_time and not self.children:
             self.clock = replace(
-                clock, outside_end=max(stored, clock.position.time), runs_from=now + _START_MS
+                clock, outside_end=max(stored, clock.position.time), runs_from=now + _START_GRACE_MS
             )
 
     def finish(self, now: int) -> int:
         """Marks the operation as ended, and returns the time on its clock, which goes into its record."""
-        runs = self.kind == "step" or not (self.clock.follows_wait or self.clock.jumps)
-        self._is_committing = runs and self.kind in _WITH_FUNCTION
+        is_clock_running = self.kind == "step" or not (
+            self.clock.follows_wait or self.clock.jumps_to_real_time
+        )
+        self._is_committing = is_clock_running and self.kind in _KINDS_WITH_FUNCTION
         self.end = self.position(now)
         return self.end.time
 
@@ -230,7 +226,7 @@ class Contender:
             return
 
         runs_from = now if self.kind == "step" else now + _PAUSE_MS
-        if not has_waited and (clock.jumps or self._is_restored):
+        if not has_waited and (clock.jumps_to_real_time or self._is_restored):
             restarted = Clock.starting(end, runs_from, clock.timer_set_at)
             self.clock = replace(restarted, follows_wait=clock.follows_wait)
         elif self._is_committing:
@@ -240,12 +236,12 @@ class Contender:
         elif not self.is_wait:
             # A pause after each backoff would slow the clock of a step that polls.
             self.clock = Clock.starting(end, now, clock.timer_set_at)
-        elif clock.has_waited and end.stored <= clock.position.time:
+        elif clock.has_waited and end.stored_ms <= clock.position.time:
             # Without this, a branch that works through a backlog of events would stop its clock.
             self.clock = replace(clock, follows_wait=True)
         else:
-            is_tied = end.stored < end.time and any(
-                rival.end and rival.end.time == end.time for rival in self.rivals()
+            is_tied = end.stored_ms < end.time and any(
+                competitor.end and competitor.end.time == end.time for competitor in self.competitors()
             )
             runs_from = now + (_HEAD_START_MS if is_tied else _PAUSE_MS)
             restarted = Clock.starting(end, runs_from, clock.timer_set_at)
@@ -256,8 +252,8 @@ class Contender:
         if not (parent := self.parent):
             return
 
-        parent.inner.discard(self)
-        if not self.end or self.is_held:
+        parent.children.discard(self)
+        if not self.end or self.is_blocked:
             return
         if parent.kind == "race":
             parent.end = self.end
@@ -269,9 +265,7 @@ class Contender:
             parent.clock = self.clock
 
     def restore(self, record: Record) -> None:
-        """Restores the end time of an operation that an earlier attempt finished. Such an operation wins
-        every tie.
-        """
+        """Restores the end time of an operation that an earlier attempt finished. Such an operation wins every tie."""
         time = state_of(record).get("at", record.get("ended_ms", self.began))
         self.end = Position(time, 0)
         self.clock = Clock.starting(self.end, 0)
@@ -280,69 +274,66 @@ class Contender:
         # must count from real time, so the copied operation is not treated as a wait.
         self.is_wait &= bool(record.get("attempt"))
 
-    def _lag_counts(self, held: "Contender", since: int) -> bool:
-        """Returns whether the blocked competitor must wait for this operation's clock to catch up with real
-        time.
+    def _may_catch_up(self, blocked: "RaceOperation", since: int) -> bool:
+        """Returns whether the blocked competitor must wait for this operation's clock to catch up with real time.
 
         `since` is the real time since which this operation's code has been running.
         """
-        # A clock that was already behind when the competitor's timer was set has lost none of the timer's
-        # duration.
-        if self.clock.origin + _START_MS < held.clock.timer_set_at:
+        # A clock that was already behind when the competitor's timer was set has lost none of the timer's duration.
+        if self.clock.origin + _START_GRACE_MS < blocked.clock.timer_set_at:
             return False
-        return held._is_timer or (held.end is not None and held.end.time < since)
+        return blocked._is_timer or (blocked.end is not None and blocked.end.time < since)
 
-    def _backoff_holds_until(self, held: "Contender") -> int:
+    def _backoff_blocks_until(self, blocked: "RaceOperation") -> int:
         """Returns the real time until which this operation's backoff delays a blocked competitor, or 0."""
         backoff = self.backoff
-        if not backoff or not held.end:
+        if not backoff or not blocked.end:
             return 0
-        if backoff.at < held.end.time and self._lag_counts(held, backoff.since):
-            return backoff.until + held.end.time - backoff.at
+        if backoff.at < blocked.end.time and self._may_catch_up(blocked, backoff.step_started_at):
+            return backoff.until + blocked.end.time - backoff.at
         return 0
 
-    def _innermost(self) -> Iterator["Contender"]:
-        if self.end or not self.inner:
+    def _innermost(self) -> Iterator["RaceOperation"]:
+        if self.end or not self.children:
             yield self
         else:
-            for contender in self.inner:
-                yield from contender._innermost()
+            for operation in self.children:
+                yield from operation._innermost()
 
 
-def _first_start(records: Records, key: str, now: int) -> int:
+def _earliest_start_ms(records: Records, key: str, now: int) -> int:
     """Returns the earliest start time of the finished or waiting operations inside a record, or else `now`."""
-    for record in records.inside(key):
+    for record in records.children_of(key):
         if is_finished(record) or record["status"] == "waiting":
             now = min(now, record.get("started_ms", now))
-        elif record["kind"] in _WITH_FUNCTION:
-            now = _first_start(records, record["key"], now)
+        elif record["kind"] in _KINDS_WITH_FUNCTION:
+            now = _earliest_start_ms(records, record["key"], now)
     return now
 
 
-def join(parent: Contender | None, kind: str, key: str, records: Records, now: int) -> Contender | None:
-    """Adds a starting operation to its race, or returns None outside races. Waiting for a `map` counts as a
-    call.
-    """
+def join_race(
+    parent: RaceOperation | None, kind: str, key: str, records: Records, now: int
+) -> RaceOperation | None:
+    """Adds a starting operation to its race, or returns None outside races. Waiting for a `map` counts as a call."""
     if not parent and kind != "race":
         return None
 
     record = records.get(key)
     if not parent:
-        start = _first_start(records, key, now)
-        return Contender(None, kind, key, Clock.starting(Position(start, start), now), now)
+        start = _earliest_start_ms(records, key, now)
+        return RaceOperation(None, kind, key, Clock.starting(Position(start, start), now), now)
 
     clock = parent.clock
-    if kind == "branch" and not records.inside(key) and records.get(parent.key):
-        clock = replace(Clock.starting(clock.position, now + _START_MS), jumps=True)
-    elif kind == "step" and record and record["status"] != "waiting" and not records.inside(key):
+    if kind == "branch" and not records.children_of(key) and records.get(parent.key):
+        clock = replace(Clock.starting(clock.position, now + _START_GRACE_MS), jumps_to_real_time=True)
+    elif kind == "step" and record and record["status"] != "waiting" and not records.children_of(key):
         # The step was interrupted, and its branch does not get the lost time back.
         clock = Clock.starting(Position(now, now), now)
 
-    contender = Contender(parent, kind, key, clock, now)
+    operation = RaceOperation(parent, kind, key, clock, now)
     if is_finished(record) or (kind == "call" and record.get("status") == "failed"):
-        contender.restore(record)
+        operation.restore(record)
     elif "cancelled_after" in state_of(record):
-        # The replay only sleeps here, until the operation is cancelled again as it was in the earlier
-        # attempt.
-        contender.is_wait = False
-    return contender
+        # The replay only sleeps here, until the operation is cancelled again as it was in the earlier attempt.
+        operation.is_wait = False
+    return operation

@@ -23,9 +23,7 @@ _PATHS_MAX = 8
 
 
 def _members(value: Any, is_root: bool) -> dict[Any, Any] | None:
-    """Returns a value's members, or None if it is not inspected. A plain object may be a client that tasks
-    share.
-    """
+    """Returns a value's members, or None if it is not inspected. A plain object may be a client that tasks share."""
     if isinstance(value, dict):
         return dict(value)
     if isinstance(value, list):
@@ -67,25 +65,27 @@ class Snapshot:
             visits[id(value)] += 1
             before = self._members[id(value)]
             now = _members(value, value is self._root) or {}
-            same = {key: item for key, item in now.items() if key in before and self._is(before[key], item)}
+            unchanged = {
+                key: item
+                for key, item in now.items()
+                if key in before and self._is_unchanged(before[key], item)
+            }
             if isinstance(value, list):
-                end = next(place for place in itertools.count() if place not in same)
-                same = {place: same[place] for place in range(end)}
+                end = next(index for index in itertools.count() if index not in unchanged)
+                unchanged = {index: unchanged[index] for index in range(end)}
                 if end < max(len(before), len(now)):
                     yield ["tail", [*path, end], value[end:]]
             else:
                 yield from (["delete", [*path, key], None] for key in before if key not in now)
-                yield from (["set", [*path, key], item] for key, item in now.items() if key not in same)
-            pending += [(item, [*path, key]) for key, item in same.items() if id(item) in self._members]
+                yield from (["set", [*path, key], item] for key, item in now.items() if key not in unchanged)
+            pending += [(item, [*path, key]) for key, item in unchanged.items() if id(item) in self._members]
 
-    def _is(self, before: Any, now: Any) -> bool:
+    def _is_unchanged(self, before: Any, now: Any) -> bool:
         return now is before and (not isinstance(now, set) or self._sets[id(now)] == now)
 
 
 def apply(context: Any, change: Change) -> None:
-    """Applies one change. Applying it twice is harmless, because parallel steps may have recorded the same
-    change.
-    """
+    """Applies one change. Applying it twice is harmless, because parallel steps may have recorded the same change."""
     action, (*path, key), value = change
     owner = context
     for name in path:

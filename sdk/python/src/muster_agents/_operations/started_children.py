@@ -1,5 +1,4 @@
-"""Creates the children of `task.start`, and continues them in a retry, which skips the code that started
-them.
+"""Creates the children of `task.start`, and continues them in a retry, which skips the code that started them.
 
 Each child has two records. A step record stores the request, and a retry keeps or drops it with the steps
 around it. A waiting call at the top level of the handler stores the child's id. A retry reopens that call,
@@ -11,19 +10,19 @@ from collections.abc import Iterator
 
 from .._attempt.attempt import Attempt
 from .._attempt.children import budget_wait_ms, refusal_error, request_children
-from .._replay.records import STARTED, Record, RecordChanges, Records, is_finished, state_of, stem_of
+from .._replay.records import STARTED_PREFIX, Record, RecordChanges, Records, is_finished, state_of, stem_of
 from .._replay.results import decode_result
 from .._replay.scope import Scope
 from .._shared.documents import TaskRequest
 from .._shared.errors import Fatal, MusterError
 from .meters import pause_for_budget
 
-ID_SUFFIX = ":$start"
+START_ID_SUFFIX = ":$start"
 """The suffix of the id of a step that starts a child."""
 
 
 def _call_key(request: TaskRequest) -> str:
-    return f"{STARTED}{request['key']}#1"
+    return f"{STARTED_PREFIX}{request['key']}#1"
 
 
 def recorded_child(attempt: Attempt, request: TaskRequest) -> str | None:
@@ -33,9 +32,7 @@ def recorded_child(attempt: Attempt, request: TaskRequest) -> str | None:
 
 
 async def ensure_child(attempt: Attempt, request: TaskRequest) -> str:
-    """Creates or continues the child unless this task already has it. The request's key makes this safe to
-    repeat.
-    """
+    """Creates or continues the child unless this task already has it. The request's key makes this safe to repeat."""
     if child := recorded_child(attempt, request):
         return child
 
@@ -43,19 +40,18 @@ async def ensure_child(attempt: Attempt, request: TaskRequest) -> str:
     key = _call_key(request)
     number = replay.records.get(key).get("number")
     while True:
-        [answer] = await request_children(attempt, [{"task": request, "record": number}])
-        if not (ms := budget_wait_ms(attempt, answer.get("refusal", {}))):
+        [response] = await request_children(attempt, [{"task": request, "record": number}])
+        if not (ms := budget_wait_ms(attempt, response.get("refusal", {}))):
             break
         await pause_for_budget(attempt, ms)
 
-    if not answer.get("child"):
+    if not response.get("child"):
         attempt.raise_if_ended()
-        raise refusal_error(answer["refusal"])
+        raise refusal_error(response["refusal"])
 
-    child = answer["child"]["id"]
+    child = response["child"]["id"]
     name = f"started {request.get('capability') or request['provider_agent_id']}"
-    # A retry with `from` drops the operations that began after that step, so this call claims to have begun
-    # first.
+    # A retry with `from` drops the operations that began after that step, so this call claims to have begun first.
     call: RecordChanges = {
         "kind": "call",
         "name": name,
@@ -92,10 +88,10 @@ async def continue_children_in(attempt: Attempt, scope: Scope) -> None:
 
 
 def _requests_in(records: Records, outer: Record) -> Iterator[TaskRequest]:
-    if outer["status"] == "completed" and stem_of(outer["key"]).endswith(ID_SUFFIX):
+    if outer["status"] == "completed" and stem_of(outer["key"]).endswith(START_ID_SUFFIX):
         yield decode_result(outer)["request"]
     yield from json.loads(state_of(outer).get("started", "[]"))
-    for inner in records.inside(outer["key"]):
+    for inner in records.children_of(outer["key"]):
         # A step that the last try of `outer` did not reach is not part of the result of `outer`.
         is_of_earlier_try = inner["kind"] == "step" and inner["status"] in ("pending", "failed")
         if not inner.get("left_behind") and not (is_of_earlier_try and is_finished(outer)):

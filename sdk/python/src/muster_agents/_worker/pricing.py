@@ -3,7 +3,7 @@
 from collections.abc import Collection
 from typing import Any
 
-from .._replay.records import ROOT
+from .._replay.records import ROOT_KEY
 from .._rest.api import Api
 from .._rest.negotiator import Negotiator
 from .._shared.amounts import format_amount, micros_of
@@ -16,14 +16,14 @@ from .task import Task
 
 def checked_prices(price: Amount | None, floor: Amount | None) -> tuple[int, int | None]:
     """Validates the asking price and the lowest acceptable price, and returns both in millionths."""
-    asked = 0 if price is None else micros_of(price, "price", ValueError)
-    least = None if floor is None else micros_of(floor, "floor", ValueError)
-    if least is not None and (not asked or least > asked):
+    price_micros = 0 if price is None else micros_of(price, "price", ValueError)
+    floor_micros = None if floor is None else micros_of(floor, "floor", ValueError)
+    if floor_micros is not None and (not price_micros or floor_micros > price_micros):
         raise ValueError(
             "`floor` requires a positive `price`. Set `price` to the asking price, and `floor` to the "
             "lowest price that you accept. `floor` must not be higher than `price`"
         )
-    return asked, least
+    return price_micros, floor_micros
 
 
 def requiring_price(handler: Handler, price: int) -> Handler:
@@ -34,15 +34,15 @@ def requiring_price(handler: Handler, price: int) -> Handler:
 
     async def run(task: Task) -> Any:
         attempt = task._attempt
-        is_held = attempt.task.get("escrow") == "held"
-        held = micros_of(task.price or 0) if is_held else 0
+        is_in_escrow = attempt.task.get("escrow") == "held"
+        escrow_micros = micros_of(task.price or 0) if is_in_escrow else 0
         # A price increase does not apply to a task that has already begun.
-        has_begun = bool(attempt.replay.records.inside(ROOT))
-        is_paid = held >= price or (is_held and has_begun) or attempt.task.get("agreement_id")
+        has_begun = bool(attempt.replay.records.children_of(ROOT_KEY))
+        is_paid = escrow_micros >= price or (is_in_escrow and has_begun) or attempt.task.get("agreement_id")
         if not (is_paid or attempt.is_for_own_agent or attempt.is_check):
             raise Fatal(
                 f"the price of {attempt.task['capability']!r} is {format_amount(price)}, but this task has "
-                f"{format_amount(held)} in escrow: submit the task with a price of {format_amount(price)}, "
+                f"{format_amount(escrow_micros)} in escrow: submit the task with a price of {format_amount(price)}, "
                 "or negotiate a deal"
             )
         return await run_handler(handler, attempt)
@@ -50,16 +50,20 @@ def requiring_price(handler: Handler, price: int) -> Handler:
     return run
 
 
-async def declare(api: Api, negotiator: Negotiator, registrations: Collection[Registration]) -> str:
+async def declare_handlers(api: Api, negotiator: Negotiator, registrations: Collection[Registration]) -> str:
     """Declares the capabilities and handlers, and returns the agent's id."""
     # A value of None removes the schema or the options that an earlier deployment declared.
-    schemas = {served.capability: served.input_schema for served in registrations if not served.is_trigger}
+    schemas = {
+        registration.capability: registration.input_schema
+        for registration in registrations
+        if not registration.is_trigger
+    }
     handlers: dict[str, Object | None] = {f"{ON_OFFER}:{name.strip()}": None for name in schemas}
-    handlers |= {served.capability: served.terms for served in registrations}
+    handlers |= {registration.capability: registration.declared_options for registration in registrations}
     body = {"add_capabilities": list(schemas), "input_schemas": schemas, "handlers": handlers}
 
     try:
-        if any(served.answers_offers for served in registrations):
+        if any(registration.answers_offers for registration in registrations):
             await negotiator.signer()
         agent = await api.request("PUT", "/api/v1/agents/me", body)
     except (NotFound, Unauthorized) as error:
@@ -70,10 +74,12 @@ async def declare(api: Api, negotiator: Negotiator, registrations: Collection[Re
         )
         raise Unauthorized(message, error.code) from error
 
-    for served in registrations:
-        if served.terms is not None and not any(map(served.serves, agent.get("handlers", ()))):
+    for registration in registrations:
+        if registration.declared_options is not None and not any(
+            map(registration.serves, agent.get("handlers", ()))
+        ):
             raise MusterError(
-                f"the server at {api.url} is too old for the handler {served.capability!r}: upgrade the "
+                f"the server at {api.url} is too old for the handler {registration.capability!r}: upgrade the "
                 "server to use `price`, `floor`, `handoffs` or `worker.on`.",
                 "server_too_old",
             )

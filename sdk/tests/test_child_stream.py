@@ -1,9 +1,9 @@
-"""A relay takes only what a child has not taken back, and never leaves a gap."""
+"""A relay copies only the output that a child has not discarded, and never leaves a gap."""
 
 import unittest
 
 from muster_agents import MusterError
-from muster_agents._replay.relayed import ChildStream
+from muster_agents._replay.child_stream import ChildStream
 from muster_agents._replay.text_digest import TextDigest
 from muster_agents._shared.values import digest
 
@@ -31,11 +31,11 @@ def feed(stream, chunks):
 class ChildStreams(unittest.TestCase):
     def test_stored_restarts_are_applied_before_anything_is_taken(self):
         for stream in (joined(4), joined(0, restart=4)):
-            self.assertEqual([feed(stream, "a|x"), feed(stream, "2b|c"), stream.restart], ["", "ab|c", 0])
+            self.assertEqual([feed(stream, "a|x"), feed(stream, "2b|c"), stream.restart_seq], ["", "ab|c", 0])
 
     def test_a_restart_after_taken_parts_stops_the_relay(self):
         stream = joined(0)
-        self.assertEqual([feed(stream, "a|x"), feed(stream, "2b"), stream.restart], ["a|x", "", 4])
+        self.assertEqual([feed(stream, "a|x"), feed(stream, "2b"), stream.restart_seq], ["a|x", "", 4])
 
     def test_a_text_has_the_same_digest_in_pieces(self):
         url = "https://host/api/v1/files/01900000-0000-7000-8000-000000000000/content?expires=1&signature=ah"

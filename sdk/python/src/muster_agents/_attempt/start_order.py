@@ -1,0 +1,51 @@
+"""Detects whether an operation starts at a point that every replay will reproduce.
+
+An operation that starts within a few event loop iterations after another operation began or ended is assumed
+to follow from that operation, and so to have a fixed start. An operation that starts later depends on
+unrecorded work, such as a download, so its order may differ in a replay.
+"""
+
+import asyncio
+from collections.abc import Callable
+
+from .._shared.notifier import Notifier
+
+# This many iterations are enough for a result to pass through a semaphore, `gather` and a new asyncio task.
+_WINDOW_ITERATIONS = 6
+
+
+class FixedStartWindow:
+    """Stays open for a few event loop iterations after an operation has begun or ended."""
+
+    def __init__(self, loop: asyncio.AbstractEventLoop, on_closed: Callable[[], None]) -> None:
+        self._loop = loop
+        self._on_closed = on_closed
+        self._iterations_left = 0
+        self._closed = Notifier()
+
+    @property
+    def is_open(self) -> bool:
+        return self._iterations_left > 0
+
+    def open(self) -> None:
+        if not self._iterations_left:
+            self._loop.call_soon(self._count_iteration)
+        self._iterations_left = _WINDOW_ITERATIONS
+
+    async def wait_closed(self) -> None:
+        await self._closed.until(lambda: not self._iterations_left)
+
+    def _count_iteration(self) -> None:
+        self._iterations_left -= 1
+        if self._iterations_left:
+            self._loop.call_soon(self._count_iteration)
+        else:
+            self._closed.notify()
+            self._on_closed()
+
+
+def is_started_by_as_completed() -> bool:
+    """Returns whether `as_completed` runs the caller. It starts coroutines in an order that varies between runs."""
+    callbacks = getattr(asyncio.current_task(), "_callbacks", None) or ()
+    names = (getattr(callback, "__qualname__", "") for callback, _ in callbacks)
+    return any(name.startswith(("as_completed.", "_AsCompletedIterator.")) for name in names)

@@ -1,0 +1,232 @@
+"""Matches operations that have the same name and the same parent to their step records. This module does no I/O.
+
+As long as the operations begin in a fixed order, the nth operation gets the nth record, whatever its
+arguments are. Once the order is known to vary, an operation gets the record with the same digest (the hash of
+its arguments), or a new record. "Matching" in docs/replay-contract.md has the rules.
+"""
+
+import math
+from collections import Counter, deque
+from collections.abc import Iterator
+from itertools import pairwise
+
+from .._shared.errors import ReplayDiverged
+from .records import Record, RecordState, state_of
+
+PARTIAL_PREFIX = "?"
+"""The prefix of a digest that does not identify a step, because it has no arguments or some cannot be compared."""
+
+
+class RecordMatcher:
+    """Assigns the record keys for one name. `stem` is the part of those keys before the `#`."""
+
+    def __init__(self, stem: str, recorded: list[Record]) -> None:
+        self._stem = stem
+        # Whether an operation began at an unpredictable point while another was open, so a replay may swap them.
+        self._is_unordered = any(state_of(record).get("unordered") for record in recorded)
+        # Whether an operation has matched a record at another position by its digest.
+        self._is_reordered = False
+        # Whether an operation has matched the record at its position although the digests differ.
+        self._has_ignored_digest = False
+        # The digests of the records that were matched by one of those two guesses. If a later operation has
+        # such a digest, the guess may have been wrong, and the task fails.
+        self._blocked_digests: set[str] = set()
+        # Whether every operation so far began at a fixed point, and while no other one with this name was open.
+        self._is_sequential = True
+        # The name of a charge or message that matched no record, and was therefore made in this attempt.
+        self._new_effect_name = ""
+        # Whether any recorded operation began before the previous one had ended.
+        self._has_overlapped = any(
+            later.get("began", 0) < earlier.get("order", math.inf) for earlier, later in pairwise(recorded)
+        )
+
+        self._recorded = {record["key"]: record for record in recorded}
+        self._by_digest: dict[str, deque[Record]] = {}
+        self._used_keys: set[str] = set()
+        self._digest_counts: Counter[str] = Counter()
+        self._count = 0
+        self._open_count = 0
+        self._highest_number = 0
+
+        for record in recorded:
+            number = record["key"][len(stem) + 1 :]
+            self._highest_number = max(self._highest_number, int(number) if number.isdecimal() else 0)
+            if "digest" in record:
+                self._by_digest.setdefault(record["digest"], deque()).append(record)
+
+    @property
+    def is_decided(self) -> bool:
+        """Whether an operation whose digest differs from the record at its position can be matched without waiting."""
+        return self._is_unordered or self._is_reordered or self._has_ignored_digest
+
+    def begin(self, has_fixed_start: bool, digest: str | None = None) -> int:
+        """Counts a new operation and returns its position, starting at 1.
+
+        `has_fixed_start` is true if the operation begins right after another operation began or ended.
+        """
+        self._is_unordered |= self._open_count > 0 and not has_fixed_start
+        self._is_sequential &= self._open_count == 0 and has_fixed_start
+        self._open_count += 1
+        if digest:
+            self._digest_counts[digest] += 1
+        self._count += 1
+        return self._count
+
+    def end(self) -> None:
+        self._open_count -= 1
+
+    def state(self, digest: str) -> RecordState:
+        """Returns the flags that a replay needs in order to match a record with this digest."""
+        state: RecordState = {}
+        if self._is_unordered:
+            state["unordered"] = True
+        if self._digest_counts[digest] > 1:
+            state["repeated"] = True
+        return state
+
+    def key_by_position(self, position: int) -> str:
+        key = f"{self._stem}#{position}"
+        return self._new_key(position) if key in self._used_keys else self._use(key)
+
+    def key_by_digest_or_position(self, position: int, digest: str) -> str:
+        """Returns the key for a sleep, whose digest is its duration.
+
+        Durations are often computed from the current time, so they are only compared if the recorded sleeps
+        overlapped.
+        """
+        matches_by_position = (
+            not self._has_overlapped or self._unused_record_at(position).get("digest") == digest
+        )
+        match: Record = {} if matches_by_position else self._find_by_digest(digest)
+        return self._use(match["key"]) if match else self.key_by_position(position)
+
+    def key_of_variant(self, position: int, variant: str) -> str:
+        """Returns the key for a call. `variant` is a hash of the options that are not part of the call's name.
+
+        Older releases recorded no variant, so their records are matched by position.
+        """
+        expected = self._unused_record_at(position)
+        if expected and state_of(expected).get("variant", variant) == variant:
+            return self._use(expected["key"])
+        for key, record in self._recorded.items():
+            if key not in self._used_keys and state_of(record).get("variant") == variant:
+                return self._use(key)
+        return self._new_key(position)
+
+    def key_of_step(self, position: int, digest: str, name: str, has_waited: bool) -> str:
+        """Returns the key for a step, or an empty string if the match depends on which other steps begin soon.
+
+        After an empty string, the caller waits for those steps and calls again with `has_waited`.
+        """
+        expected = self._unused_record_at(position)
+        # Records that were converted from a checkpoint have no digest.
+        if expected and "digest" not in expected:
+            return self._use(expected["key"])
+        if digest in self._blocked_digests:
+            raise _ambiguous_steps_error(name, "started in a different order than in an earlier attempt")
+        if self._is_unordered:
+            return self._key_in_any_order(position, digest, name)
+        if expected.get("digest") == digest:
+            return self._use(expected["key"])
+
+        match = self._find_by_digest(digest)
+        if match and not state_of(match).get("repeated"):
+            self._is_reordered = True
+            self._blocked_digests.add(digest)
+            return self._use(match["key"])
+
+        if not expected or self._is_reordered:
+            return self._new_key(position)
+        if not has_waited and not self._has_ignored_digest:
+            return ""
+
+        self._has_ignored_digest = True
+        if expected["digest"] not in self._digest_counts:
+            self._blocked_digests.add(expected["digest"])
+        return self._use(expected["key"])
+
+    def key_of_effect(self, position: int, digest: str, name: str, has_waited: bool) -> str:
+        """Like `key_of_step`, for a charge or a message. Those with equal arguments may swap their records."""
+        expected = self._unused_record_at(position)
+        match = expected if expected.get("digest") == digest else self._find_by_digest(digest)
+        if match:
+            self._is_reordered |= match is not expected
+            return self._use(match["key"])
+
+        # In sequential code, an earlier match at another position was a coincidence, and has left a record unused.
+        if self._is_sequential and f"{self._stem}#{position}" in self._used_keys:
+            expected = next(self._unused_records(), expected)
+
+        if expected and not self._is_unordered and (self._is_sequential or not self._is_reordered):
+            if not has_waited and not self.is_decided:
+                return ""
+            self._has_ignored_digest = True
+            self._blocked_digests.add(expected["digest"])
+            return self._use(expected["key"])
+
+        if digest in self._blocked_digests:
+            raise _repeated_effect_error(name, "would repeat")
+        self._new_effect_name = name
+        return self._new_key(position)
+
+    def check_effects(self) -> None:
+        """Fails if a new charge or message was made while a completed record is unused.
+
+        The new one may be a repetition of the recorded one with different arguments.
+        """
+        if self._new_effect_name and any(
+            record["status"] == "completed" for record in self._unused_records()
+        ):
+            raise _repeated_effect_error(self._new_effect_name, "may have repeated")
+
+    def _unused_records(self) -> Iterator[Record]:
+        return (record for key, record in self._recorded.items() if key not in self._used_keys)
+
+    def _key_in_any_order(self, position: int, digest: str, name: str) -> str:
+        recorded_count = len(self._by_digest.get(digest, ()))
+        if (
+            digest.startswith(PARTIAL_PREFIX)
+            and digest in self._by_digest
+            and max(recorded_count, self._digest_counts[digest]) > 1
+        ):
+            raise _ambiguous_steps_error(
+                name, "can start in any order, and a replay cannot distinguish them by their arguments"
+            )
+        match = self._find_by_digest(digest)
+        return self._use(match["key"]) if match else self._new_key(position)
+
+    def _unused_record_at(self, position: int) -> Record:
+        key = f"{self._stem}#{position}"
+        return {} if key in self._used_keys else self._recorded.get(key, {})
+
+    def _find_by_digest(self, digest: str) -> Record:
+        """Returns the first unused record with this digest, or an empty record."""
+        candidates = self._by_digest.get(digest)
+        while candidates and candidates[0]["key"] in self._used_keys:
+            candidates.popleft()
+        return candidates[0] if candidates else {}
+
+    def _new_key(self, position: int) -> str:
+        key = f"{self._stem}#{position}"
+        if key not in self._used_keys and key not in self._recorded:
+            return self._use(key)
+        self._highest_number = max(self._highest_number, self._count) + 1
+        return self._use(f"{self._stem}#{self._highest_number}")
+
+    def _use(self, key: str) -> str:
+        self._used_keys.add(key)
+        return key
+
+
+def _ambiguous_steps_error(name: str, problem: str) -> ReplayDiverged:
+    return ReplayDiverged(
+        f"the steps named {name!r} {problem}: give each step an id, or pass each step different arguments"
+    )
+
+
+def _repeated_effect_error(name: str, problem: str) -> ReplayDiverged:
+    return ReplayDiverged(
+        f"the call {name!r} {problem} a call from an earlier attempt, because the arguments or the order of "
+        "the calls changed. If the arguments can vary, compute them in a step. If the calls run in "
+        "parallel, put each call in its own step with a unique `id`"
+    )
