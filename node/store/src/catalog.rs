@@ -79,7 +79,8 @@ const OF_APP: &str = "app = ANY(ARRAY(SELECT id FROM apps WHERE owner = ANY(?1))
 const OF_WEBHOOK: &str =
     "webhook = ANY(ARRAY(SELECT id FROM webhooks WHERE agent = ANY(?1) OR user_id = ANY(?1)))";
 
-/// The one table of [`TABLES`] that the embedded store keeps in another file.
+/// The analytics table. It is the only table in [`TABLES`] that the embedded store puts in a
+/// separate file.
 pub const FIGURES: &str = "figures";
 
 /// A table comes after the tables that it refers to. The copy goes through the list in this order,
@@ -109,8 +110,8 @@ pub const TABLES: &[Table] = &[
     table("task_tags", &[of_task(Keep)], NotCounted),
     table("retried_tasks", &[of_task(Keep)], NotCounted),
     table("retry_links", &[of_task(Keep)], NotCounted),
-    // The amounts and tags outlast a conversation. Otherwise an end user could remove their cost
-    // from their organisation's totals.
+    // The amounts and tags are retained when a conversation is erased. Otherwise, an end user could
+    // remove their cost from their organisation's totals.
     table("task_usage", &[of_task(Clear("step"))], PerTask(&["step"])),
     table("budget_usage", &[of_task(Keep)], NotCounted),
     table("paid_budgets", &[of_task(Keep)], NotCounted),
@@ -180,8 +181,8 @@ pub const TABLES: &[Table] = &[
         WHERE (agent_a = ANY(?1) OR agent_b = ANY(?1)) AND status = 'closed'))")], ByOwnQuery),
     table("negotiations", &[WithAccount("id", OF_PARTY)], ByOwnQuery),
     table("agreements", &[WithAccount("id", OF_PARTY)], ByOwnQuery),
-    // A row goes with its agreement by a cascade. Erasing it first would let the agreement be used
-    // again in between.
+    // A cascade deletes a row together with its agreement. Erasing the row first would let the
+    // agreement be used again in between.
     table("used_agreements", &[Never], NotCounted),
 
     table("webhooks", &[WithAccount("id", "agent = ANY(?1) OR user_id = ANY(?1)")], NotCounted),
@@ -213,7 +214,8 @@ pub const TABLES: &[Table] = &[
     table("hosted_classes", &[ByOwnCode], NotCounted),
     table("hosted_pages", &[WithAccount("class, name, number", OF_CLASS)], ByOwnQuery),
     table("hosted_timers", &[WithAccount("class, name, id", OF_CLASS)], ByOwnQuery),
-    // An instance is erased before its pages, which fences off any node that still writes them.
+    // An instance is erased before its pages, which stops any node that is still writing those
+    // pages.
     table("hosted_instances", &[WithAccount("class, name", OF_CLASS)], ByOwnQuery),
 
     table(FIGURES, &[ByOwnCode], NotCounted),

@@ -1,8 +1,9 @@
-//! Rows that cannot be read as they were written, and how the operator learns of them.
+//! Reports damaged database rows to the operator, through a log message and a metric.
 //!
-//! Damage costs the row's own task, and fails no transaction that others share. So whoever finds it
-//! reports it here, and goes on with a substitute: a lost chunk for each that the row held, or a
-//! job that is cancelled.
+//! A damaged row should affect only its own task, and must not fail a transaction that other tasks
+//! share. Code that finds one therefore reports it here, and continues with a substitute. For
+//! example, unreadable stream chunks become placeholders, and an unreadable queue entry is
+//! cancelled.
 
 use std::fmt;
 use std::sync::LazyLock;
@@ -11,7 +12,7 @@ use muster_actors::runtime::cache::Cache;
 use muster_protocol::base::ids::TaskId;
 use prometheus_client::metrics::counter::Counter;
 
-/// Counts what this process has reported.
+/// The number of distinct damage reports in this process.
 pub static DAMAGED_ROWS: LazyLock<Counter> = LazyLock::new(Counter::default);
 
 const REPORTED_MAX: usize = 4_096;
@@ -20,9 +21,10 @@ static REPORTED: LazyLock<Cache<Damage, ()>> = LazyLock::new(|| Cache::new(REPOR
 /// One or more damaged rows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Damage {
-    /// `None` if the rows do not show whose they are.
+    /// The task that the rows belong to, if it is known.
     pub task: Option<TaskId>,
-    /// `streams` if all that is known is that the task's stream lacks chunks.
+    /// The table with the damaged rows. This is `streams` if the task's stream is missing chunks
+    /// for an unknown reason.
     pub table: &'static str,
 }
 
@@ -38,7 +40,7 @@ impl Damage {
         Self { task: None, table }
     }
 
-    /// Logs and counts the damage once, however often it is read.
+    /// Logs and counts the damage, unless it has been reported before.
     pub(crate) fn report(self) {
         if REPORTED.insert(self, ()).is_none() {
             DAMAGED_ROWS.inc();
@@ -56,7 +58,7 @@ impl fmt::Display for Damage {
     }
 }
 
-/// Whether these bytes can be passed on as JSON.
+/// Returns whether these bytes are valid JSON.
 pub(crate) fn is_json(bytes: &[u8]) -> bool {
     std::str::from_utf8(bytes)
         .is_ok_and(|text| serde_json::from_str::<serde::de::IgnoredAny>(text).is_ok())

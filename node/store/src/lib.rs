@@ -3,16 +3,16 @@
 //!
 //! # Layout
 //! From the lowest layer up:
-//! * [`damage`]: reports of rows that cannot be read; [`metrics`]: waits for connections and locks
-//! * [`sql`]: one interface for statements and rows, with a driver for each database
-//! * `migrations`: the schema; `catalog`: how each table is erased and copied
-//! * `logs`: the formats in which chunks are stored, and reading them
-//! * `verify`: finds damage in a whole store
-//! * [`append`]: types that both engines use to append chunks
-//! * [`sqlite`], [`postgres`]: the engines, which run transactions and group commits
-//! * `tables`: queries and transactions by subject, written once for both engines
-//! * [`copy`]: moves a store between databases
-//! * `conformance`: tests that both engines must pass
+//! * [`damage`] reports unreadable rows, and [`metrics`] measures waits for connections and locks.
+//! * [`sql`] has one interface for statements and rows, with a driver for each database.
+//! * `migrations` has the schema, and `catalog` says how each table is erased and copied.
+//! * `logs` has the storage formats of stream chunks, and the code that reads them.
+//! * `verify` searches an entire store for damaged rows.
+//! * [`append`] has the types that both backends use to append stream chunks.
+//! * [`sqlite`] and [`postgres`] are the backends, which run transactions and group commits.
+//! * `tables` has the queries and transactions by subject, written once for both backends.
+//! * [`copy`] copies a store from one database to another.
+//! * `conformance` has the tests that both backends must pass.
 
 pub mod append;
 mod catalog;
@@ -44,23 +44,23 @@ use muster_protocol::limits::Limits;
 use tokio::sync::Semaphore;
 
 use crate::sql::{Execution, Statements, Transaction, Typed, transaction};
-use crate::tables::caller_lookups::CallerLookups;
+use crate::tables::accounts::caller_lookups::CallerLookups;
 use crate::tables::rules::RuleCache;
 use crate::tables::tasks::writes::begin_streaming;
 use crate::tables::{accounts, agents, deadlines};
 
 pub use self::migrations::drill::act_as_next_release;
-pub use self::tables::figures::SqlFigures;
+pub use self::tables::analytics::SqlFigures;
 
-/// Timeout of a health check, whose callers wait less than those of a store call.
+/// The timeout of a health check. It is shorter than the timeout of an ordinary store call.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub struct SqlStore {
     database: Database,
     rules: Arc<RuleCache>,
     caller_lookups: CallerLookups,
-    /// Lists and scans may each take only a part of the connections, so that slow ones leave some
-    /// for all other reads.
+    /// Lists and scans may each use only some of the connections, so that slow queries cannot block
+    /// all other reads.
     list_permits: Semaphore,
     scan_permits: Semaphore,
     permit_timeout: Duration,
@@ -75,8 +75,8 @@ impl SqlStore {
     /// Opens the embedded store in a folder, creating both if needed.
     ///
     /// # Errors
-    /// The folder cannot be written, is in use by another process, or holds a newer database;
-    /// others may read its files.
+    /// Fails if the folder is not writable, is in use by another process or contains a newer
+    /// database, or if other users can read its files.
     pub fn embedded(folder: &Path, limits: &Limits) -> StoreResult<Self> {
         Self::embedded_with(folder, limits, false)
     }
@@ -84,7 +84,7 @@ impl SqlStore {
     /// Like [`Self::embedded`]; `allow_readable` tolerates files that cannot be made private.
     ///
     /// # Errors
-    /// As for [`Self::embedded`].
+    /// Fails in the same cases as [`Self::embedded`].
     pub fn embedded_with(
         folder: &Path,
         limits: &Limits,
@@ -129,14 +129,15 @@ impl SqlStore {
         ))
     }
 
-    fn new(readers: usize, database: Database, limits: &Limits) -> Self {
-        let share = |part: usize| Semaphore::new((readers / part).max(1));
+    fn new(connection_count: usize, database: Database, limits: &Limits) -> Self {
+        let permits_for_fraction =
+            |divisor: usize| Semaphore::new((connection_count / divisor).max(1));
         Self {
             database,
             rules: Arc::default(),
             caller_lookups: CallerLookups::default(),
-            list_permits: share(2),
-            scan_permits: share(3),
+            list_permits: permits_for_fraction(2),
+            scan_permits: permits_for_fraction(3),
             permit_timeout: Duration::from_millis(limits.store_call_timeout_ms),
         }
     }
@@ -177,7 +178,8 @@ impl SqlStore {
         })
     }
 
-    /// Like `read`, for a page of a list, which several filters together can make slow.
+    /// Like `read`, for one page of a list. Such a query can be slow if it combines several
+    /// filters.
     fn read_list<T>(&self, run: Transaction<T>) -> Typed<'_, T> {
         Typed::new(self.read_with(&self.list_permits, run.statements))
     }
@@ -189,9 +191,9 @@ impl SqlStore {
 
     fn read_with<'a>(&'a self, permits: &'a Semaphore, statements: Statements) -> Execution<'a> {
         Box::pin(async move {
-            let waiting =
+            let acquiring =
                 metrics::pool_wait(tokio::time::timeout(self.permit_timeout, permits.acquire()));
-            let _permit = waiting.await.map_err(|_| {
+            let _permit = acquiring.await.map_err(|_| {
                 StoreError::Unavailable("too many slow queries are running. Retry later".into())
             })?;
             self.database.read(statements).await
@@ -203,13 +205,13 @@ impl SqlStore {
         Typed::new(self.database.write(None, run.statements))
     }
 
-    /// Like `write`, but ordered after all appends already queued for the task.
+    /// Like `write`, but runs after all chunk appends that are already queued for the task.
     fn write_settled<T>(&self, task: TaskId, run: Transaction<T>) -> Typed<'_, T> {
         Typed::new(self.database.write(Some(task), run.statements))
     }
 
-    /// Like `write_settled`, for a small change of a stream's row. On PostgreSQL, such writes share
-    /// a transaction.
+    /// Like [`Self::write_settled`], for a small change to a stream's row. On PostgreSQL, such
+    /// writes share a transaction.
     fn write_stream<T>(&self, task: TaskId, run: Transaction<T>) -> Typed<'_, T> {
         let Database::Postgres(database) = &self.database else {
             return self.write_settled(task, run);
@@ -230,9 +232,11 @@ impl Database {
         }
     }
 
-    fn write(&self, settled: Option<TaskId>, statements: Statements) -> Execution<'_> {
-        match (self, settled) {
-            (Self::Embedded(database), _) => database.write(Vec::from_iter(settled), statements),
+    fn write(&self, task_to_flush: Option<TaskId>, statements: Statements) -> Execution<'_> {
+        match (self, task_to_flush) {
+            (Self::Embedded(database), _) => {
+                database.write(Vec::from_iter(task_to_flush), statements)
+            }
             (Self::Postgres(database), None) => database.write(statements),
             (Self::Postgres(database), Some(task)) => Box::pin(async move {
                 database.appends.settle(task).await?;
@@ -255,14 +259,14 @@ impl Store for SqlStore {
             return check.await;
         }
 
-        let late = |_| {
+        let timeout_error = |_| {
             Err(StoreError::Unavailable(
                 "the database is not responding".into(),
             ))
         };
         tokio::time::timeout(CHECK_TIMEOUT, check)
             .await
-            .unwrap_or_else(late)
+            .unwrap_or_else(timeout_error)
     }
 
     async fn next_deadline(&self) -> StoreResult<Option<Timestamp>> {

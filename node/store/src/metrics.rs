@@ -1,4 +1,4 @@
-//! What the store measures of itself. The node registers these with its other metrics.
+//! The store's metrics. The node registers them together with its other metrics.
 
 use std::future::Future;
 use std::sync::LazyLock;
@@ -15,30 +15,30 @@ use prometheus_client::metrics::histogram::Histogram;
 pub static POOL_WAIT: LazyLock<Histogram> = LazyLock::new(|| histogram(0.001, 14));
 /// How long transactions have taken to lock and read the counters of rules, in seconds.
 pub static RULE_LOCK_WAIT: LazyLock<Histogram> = LazyLock::new(|| histogram(0.001, 14));
-/// How often a shared transaction has given up waiting for a lock.
+/// How often a transaction has given up waiting for a lock.
 pub static LOCK_TIMEOUTS: LazyLock<Counter> = LazyLock::new(Counter::default);
 
 static CLOCK: LazyLock<Environment> = LazyLock::new(system_clock::environment);
 
-/// Counts a failed call for the alert `store_failing`. Queues and background jobs retry without
-/// refusing any request.
+/// Counts a failed call for the alert `store_failing`. Request errors alone would miss the failures
+/// of queues and background jobs, which retry silently.
 pub(crate) fn count_failure(error: &StoreError) {
     if matches!(error, StoreError::Unavailable(_)) {
         STORE_FAILURES.inc();
     }
 }
 
-async fn observe<T>(histogram: &Histogram, waiting: impl Future<Output = T>) -> T {
+async fn observe<T>(histogram: &Histogram, future: impl Future<Output = T>) -> T {
     let began_us = CLOCK.monotonic_us();
-    let result = waiting.await;
+    let result = future.await;
     histogram.observe(Duration::from_micros(CLOCK.monotonic_us() - began_us).as_secs_f64());
     result
 }
 
-pub(crate) async fn pool_wait<T>(waiting: impl Future<Output = T>) -> T {
-    observe(&POOL_WAIT, waiting).await
+pub(crate) async fn pool_wait<T>(future: impl Future<Output = T>) -> T {
+    observe(&POOL_WAIT, future).await
 }
 
-pub(crate) async fn rule_lock_wait<T>(waiting: impl Future<Output = T>) -> T {
-    observe(&RULE_LOCK_WAIT, waiting).await
+pub(crate) async fn rule_lock_wait<T>(future: impl Future<Output = T>) -> T {
+    observe(&RULE_LOCK_WAIT, future).await
 }

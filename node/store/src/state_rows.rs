@@ -1,4 +1,5 @@
-//! Reads the rows of `turn_states`, for turns and for the check of a store.
+//! Decodes the rows of `turn_states`, each of which stores how one turn changed a conversation's
+//! state. This is used both by the conversation queries and by the check for damaged rows.
 
 use muster_protocol::conversations::state::StoredState;
 
@@ -11,7 +12,9 @@ pub fn read(row: &mut Row<'_>) -> Result<StoredState, Failure> {
     let task = row.take()?;
     let number = row.take()?;
     let base = row.take()?;
-    let (checksum, delta): (u32, _) = (row.take()?, row.cell()?.bytes());
+    let checksum: u32 = row.take()?;
+    let delta = row.cell()?.bytes();
+
     let is_intact = crc32fast::hash(delta) == checksum;
     Ok(StoredState {
         task,

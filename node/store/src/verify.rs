@@ -1,6 +1,6 @@
-//! Reads all that a store keeps in encoded form, to find damage that the database itself cannot
-//! see. It changes nothing, and takes a store of any release. The embedded store's journal has its
-//! own check, `sqlite::journal::replay`.
+//! Decodes all of a store's encoded data, to find damage that the database itself cannot detect.
+//! The check changes nothing, and works on a store of any release. The embedded store's chunk
+//! journal has its own check in `sqlite::journal::replay`.
 
 use std::collections::{BTreeSet, HashMap};
 
@@ -18,8 +18,8 @@ use crate::state_rows;
 
 type Found = BTreeSet<Damage>;
 
-/// A column of JSON: its table, its name, what selects the id of its task, and whether its bytes
-/// are intact.
+/// Describes a JSON column. The fields are the table, the column, the column with the task's id,
+/// and a function that checks whether a value is intact.
 type Document = (&'static str, &'static str, &'static str, fn(&[u8]) -> bool);
 
 const DOCUMENTS: [Document; 20] = [
@@ -51,7 +51,7 @@ const DOCUMENTS: [Document; 20] = [
     ("tasks", "error", "id", is_json),
 ];
 
-/// The tables and columns of JSON that belongs to no task.
+/// The JSON columns that do not belong to a task, each with its table.
 const OTHER_DOCUMENTS: [(&str, &str); 16] = [
     ("agents", "capabilities"),
     ("agents", "metadata"),
@@ -71,7 +71,8 @@ const OTHER_DOCUMENTS: [(&str, &str); 16] = [
     ("teams", "body"),
 ];
 
-/// Adds to `found` as it goes, so a caller that stops waiting has what was found until then.
+/// Checks the store. Damage is added to `found` immediately, so a caller that cancels the check
+/// still has partial results.
 pub async fn verify(sql: &Sql<'_>, found: &mut Found) -> Result<(), Failure> {
     if has_column(sql, "stream_segments", "data").await? {
         Box::pin(tails(sql, found)).await?;
@@ -113,7 +114,8 @@ async fn turn_states(sql: &Sql<'_>, found: &mut Found) -> Result<(), Failure> {
     }
 
     let mut visit = |row: &mut Row<'_>| -> Result<(), Failure> {
-        let (state, has_base): (_, bool) = (state_rows::read(row)?, row.take()?);
+        let state = state_rows::read(row)?;
+        let has_base: bool = row.take()?;
         if state.delta.is_empty() || state.base.is_some() && !has_base {
             found.insert(Damage::of("turn_states", state.task));
         }
@@ -162,6 +164,7 @@ async fn has_column(sql: &Sql<'_>, table: &str, column: &str) -> Result<bool, Fa
         .any(|(name, _)| name == column))
 }
 
+/// Checks the newest chunks of each stream, which are still in a temporary PostgreSQL journal.
 async fn tails(sql: &Sql<'_>, found: &mut Found) -> Result<(), Failure> {
     for task in sql
         .many(
@@ -177,6 +180,7 @@ async fn tails(sql: &Sql<'_>, found: &mut Found) -> Result<(), Failure> {
     Ok(())
 }
 
+/// Checks the chunks that are stored in compressed segments.
 async fn packed_chunks(
     sql: &Sql<'_>,
     coverage: &mut Coverage,
@@ -207,6 +211,7 @@ async fn packed_chunks(
     sql.scan(query, &mut visit).await
 }
 
+/// Checks the chunks that are stored in individual rows.
 async fn single_chunks(
     sql: &Sql<'_>,
     coverage: &mut Coverage,
@@ -236,7 +241,8 @@ async fn single_chunks(
     .await
 }
 
-/// The seqs that each stream's row counts, and how many of them no segment or row has shown yet.
+/// For each stream, the range of sequence numbers that it should have, and how many of those chunks
+/// have not been found yet.
 #[derive(Default)]
 struct Coverage(HashMap<TaskId, Counted>);
 
@@ -250,8 +256,9 @@ impl Coverage {
     async fn read(sql: &Sql<'_>) -> Result<Self, Failure> {
         let mut streams = HashMap::new();
         let mut visit = |row: &mut Row<'_>| -> Result<(), Failure> {
-            let (task, first_seq, last_seq): (TaskId, u64, u64) =
-                (row.take()?, row.take()?, row.take()?);
+            let task: TaskId = row.take()?;
+            let first_seq: u64 = row.take()?;
+            let last_seq: u64 = row.take()?;
             streams.insert(
                 task,
                 Counted {
@@ -280,8 +287,8 @@ impl Coverage {
         stream.missing = stream.missing.saturating_sub(count);
     }
 
-    /// Looks again at the streams that lack chunks, since a running node may have purged those
-    /// meanwhile.
+    /// Reports the streams that are missing chunks. Each is checked again first, because a running
+    /// node may have purged the chunks during the scan.
     async fn add_gaps(self, sql: &Sql<'_>, found: &mut Found) -> Result<(), Failure> {
         for (task, stream) in self.0 {
             if stream.missing > 0 && !pending::gaps(sql, task).await?.is_empty() {

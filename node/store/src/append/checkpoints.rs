@@ -1,5 +1,5 @@
-//! Writes the checkpoints that only a task's workers see, and whatever else commits with a step's
-//! chunk.
+//! Saves the worker checkpoints and step records that are committed together with a stream chunk.
+//! Both record a worker's progress, so that a later attempt of the task can resume from there.
 
 use std::collections::HashMap;
 
@@ -17,23 +17,25 @@ use crate::sql::{Dialect, Failure, Row, Sql, Value, values};
 pub async fn save(
     sql: &Sql<'_>,
     task: TaskId,
-    new: &NewCheckpoint,
+    checkpoint: &NewCheckpoint,
     now: Timestamp,
 ) -> Result<(), Failure> {
     let save = "INSERT INTO worker_checkpoints (task, seq, updated_at, state) VALUES (?1, coalesce(?2::bigint, 1), ?3, ?4)
         ON CONFLICT (task) DO UPDATE SET seq = coalesce(?2, worker_checkpoints.seq + 1), updated_at = ?3, state = excluded.state";
-    sql.defer(save, &values![task, new.seq, now, &new.state])
+    sql.defer(save, &values![task, checkpoint.seq, now, &checkpoint.state])
         .await
 }
 
-/// The tasks whose appends save something for a claim that has ended. The next claim may already
-/// have read what was saved before, and would then repeat a step that the stream keeps.
+/// Returns the tasks whose appends carry progress from a worker that no longer has the claim on the
+/// task. Such appends must be rejected. The next worker may already have read the earlier progress,
+/// and would then repeat a step whose output is in the stream.
 pub async fn too_late(sql: &Sql<'_>, appends: &[Append]) -> Result<Vec<TaskId>, Failure> {
     #[derive(Deserialize)]
     struct Work {
         attempt: u32,
         phase: Phase,
     }
+
     let attempts: Vec<(TaskId, u32)> = appends
         .iter()
         .filter_map(|append| Some((append.task, append.saved.as_ref()?.attempt?)))
@@ -42,8 +44,8 @@ pub async fn too_late(sql: &Sql<'_>, appends: &[Append]) -> Result<Vec<TaskId>, 
         return Ok(Vec::new());
     }
 
-    // The limit forces one lookup for each task; PostgreSQL may walk the whole index of a table
-    // that it believes empty.
+    // The limit forces one lookup for each task. Otherwise, PostgreSQL may scan the entire index of
+    // a table that it believes to be empty.
     let query = match sql.dialect() {
         Dialect::Sqlite => "SELECT id, state FROM work WHERE id = ANY(?1)",
         Dialect::Postgres => {
@@ -54,7 +56,7 @@ pub async fn too_late(sql: &Sql<'_>, appends: &[Append]) -> Result<Vec<TaskId>, 
     let tasks = [Value::ids(attempts.iter().map(|(task, _)| *task))];
     let read = |row: &mut Row<'_>| {
         let task = row.take()?;
-        // A job whose state is damaged has no claim any more.
+        // A queue entry with a damaged state counts as unclaimed.
         let unclaimed = Work {
             attempt: 0,
             phase: Phase::Parked,
@@ -67,15 +69,15 @@ pub async fn too_late(sql: &Sql<'_>, appends: &[Append]) -> Result<Vec<TaskId>, 
         ))
     };
 
-    let found: HashMap<TaskId, Work> = sql.many(query, &tasks, read).await?.into_iter().collect();
-    let is_over = |(task, attempt): &(TaskId, u32)| {
-        found
+    let states: HashMap<TaskId, Work> = sql.many(query, &tasks, read).await?.into_iter().collect();
+    let has_claim_ended = |(task, attempt): &(TaskId, u32)| {
+        states
             .get(task)
             .is_some_and(|work| work.attempt != *attempt || work.phase != Phase::Claimed)
     };
     Ok(attempts
         .into_iter()
-        .filter(is_over)
+        .filter(has_claim_ended)
         .map(|(task, _)| task)
         .collect())
 }

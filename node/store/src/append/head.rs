@@ -1,21 +1,22 @@
-//! The end of a stream's log in the store, against which each append is checked.
+//! The position at which a stored stream ends. Each append of chunks is checked against it.
 
 use muster_actors::ports::store::Append;
 
-/// The end of a task's log, and the epoch of its owner.
+/// The end of a task's stream, and the epoch of the stream's owner.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Head {
-    /// The epoch of the last claim or the last writer, whichever is newer.
+    /// A number that increases whenever a node takes ownership of the stream. This is the epoch of
+    /// the last owner or the last writer, whichever is newer.
     pub epoch: u64,
-    /// Seq of the last chunk.
+    /// The sequence number of the last chunk.
     pub last_seq: u64,
     /// Whether the task has ended.
     pub closed: bool,
 }
 
 impl Head {
-    /// Whether the chunks continue an open log without a gap. The engine checks the epoch:
-    /// PostgreSQL requires the epoch of the last claim, SQLite any that is not older.
+    /// Returns whether the stream is open and the chunks continue it without a gap. The caller
+    /// checks the epoch. PostgreSQL requires an equal epoch, while SQLite also accepts a newer one.
     #[must_use]
     pub fn admits(&self, append: &Append) -> bool {
         let expected = self.last_seq + 1..;

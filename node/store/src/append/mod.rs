@@ -1,4 +1,4 @@
-//! Types that the SQLite and PostgreSQL engines share for appending chunks to task streams.
+//! Types that the SQLite and PostgreSQL backends share for appending chunks to task streams.
 
 pub(crate) mod checkpoints;
 pub mod head;
@@ -16,9 +16,9 @@ use muster_protocol::tasks::record::TaskStatus;
 
 use crate::sql::{Failure, Sql};
 
-/// Moves tasks to `in_progress` in the transaction of their first chunk; returns the status of
-/// those that cannot begin. The engines are handed this function because the tables are built on
-/// them.
+/// A function that moves tasks to `in_progress`, in the same transaction as their first chunk. It
+/// returns the status of each task that cannot start. The backends receive it as a parameter,
+/// because it is defined in `tables`, which depends on them.
 pub type BeginTasks = for<'a> fn(
     &'a Sql<'a>,
     &'a [(TaskId, Timestamp)],

@@ -1,4 +1,5 @@
-//! Writes step records and log lines. They commit with a chunk, or with a batch.
+//! Writes a task's step records, which save the progress of its worker, and the task's log lines.
+//! They are committed together with a stream chunk or with changes to the task.
 
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
@@ -11,10 +12,10 @@ use muster_protocol::step_records::record::StepRecord;
 use crate::sql::pages::marks;
 use crate::sql::{Failure, Sql, Value, values};
 
-/// The columns that every read has.
+/// The summary columns, which every read includes.
 pub const OUTLINE: &str = "number, revision, kind, status, parent, tries, attempt, started_at, ended_at, began, end_order, child, \
     left_behind, cleanup, name, question";
-/// The columns that follow those in a whole record.
+/// The remaining columns of a complete record. They follow the summary columns.
 pub const DOCUMENTS: &str = "error, key, digest, marks, state, output, result, event";
 
 static UPSERT: LazyLock<String> = LazyLock::new(|| {
@@ -63,20 +64,21 @@ fn row_of(task: TaskId, record: &StepRecord) -> Vec<Value<'_>> {
     ])
 }
 
-/// What the store keeps of a text that it only compares.
+/// Hashes a text that the store only has to compare, and never has to return.
 pub fn hash_of(text: &str) -> [u8; 16] {
     id_of(&[text.as_bytes()])
 }
 
 /// Writes the records of many tasks with one statement.
-pub async fn save(sql: &Sql<'_>, all: &[&TaskSteps]) -> Result<(), Failure> {
-    // One statement cannot change a row twice.
+pub async fn save(sql: &Sql<'_>, task_steps: &[&TaskSteps]) -> Result<(), Failure> {
+    // One statement cannot change a row twice, so only the newest revision of each record is
+    // written.
     let mut newest: BTreeMap<(TaskId, u32), &StepRecord> = BTreeMap::new();
-    for steps in all {
+    for steps in task_steps {
         for record in &steps.writes.records {
-            let kept = newest.entry((steps.task, record.number)).or_insert(record);
-            if record.revision > kept.revision {
-                *kept = record;
+            let newest_record = newest.entry((steps.task, record.number)).or_insert(record);
+            if record.revision > newest_record.revision {
+                *newest_record = record;
             }
         }
     }
@@ -87,7 +89,10 @@ pub async fn save(sql: &Sql<'_>, all: &[&TaskSteps]) -> Result<(), Failure> {
         .collect();
     sql.defer_each(&UPSERT, &rows).await?;
 
-    for steps in all.iter().filter(|steps| !steps.writes.logs.is_empty()) {
+    for steps in task_steps
+        .iter()
+        .filter(|steps| !steps.writes.logs.is_empty())
+    {
         Box::pin(save_log(sql, steps)).await?;
     }
     Ok(())
@@ -101,12 +106,12 @@ async fn save_log(sql: &Sql<'_>, steps: &TaskSteps) -> Result<(), Failure> {
         log_lines_max,
     } = steps;
     let count = "SELECT count(*), coalesce(max(number), 0) FROM task_logs WHERE task = ?1";
-    let (count, last): (usize, u64) = sql
+    let (count, last_number): (usize, u64) = sql
         .one(count, &values![*task], |row| Ok((row.take()?, row.take()?)))
         .await?;
     let mut rows = Vec::new();
 
-    for (number, line) in (last + 1..).zip(&writes.logs) {
+    for (number, line) in (last_number + 1..).zip(&writes.logs) {
         let id = hash_of(&line.id);
         let key = line.key.as_deref().map(hash_of);
         let step = line.step.as_ref();

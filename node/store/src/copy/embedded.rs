@@ -1,4 +1,4 @@
-//! A folder as the source or the target of a copy.
+//! Uses an embedded SQLite store as the source or the target of `muster store copy`.
 
 use std::path::Path;
 use std::time::Duration;
@@ -41,11 +41,11 @@ pub async fn read(
     let _lock = folder::lock_for_reading(folder)?;
     let mut main = open(&folder.join(STORE))?;
     migrations::check_copyable(&Sql::Sqlite(&main)).await?;
-    let is_ready = format!(
+    let up_to_date_query = format!(
         "SELECT 1 FROM pragma_user_version WHERE user_version = {} AND NOT EXISTS (SELECT 1 FROM chunk_journal)",
         migrations::newest(Dialect::Sqlite)
     );
-    if !Sql::Sqlite(&main).exists(&is_ready, &[]).await? {
+    if !Sql::Sqlite(&main).exists(&up_to_date_query, &[]).await? {
         main = migrated(&main).map_err(|error| {
             refused(format!(
                 "cannot make a temporary copy of the source store: {}. Set `TMPDIR` to use a different folder",
@@ -54,16 +54,16 @@ pub async fn read(
         })?;
     }
 
-    let figures = if is_full(&folder.join(FIGURES)) {
+    let analytics = if is_full(&folder.join(FIGURES)) {
         temporary_copy(&open_untouched(&folder.join(FIGURES))?)?
     } else {
         Embedded::new(Connection::open_in_memory().map_err(sql_error)?)
     };
-    migrations::figures(&figures)?;
+    migrations::figures(&analytics)?;
 
     let copied = run(Connections {
         main: Sql::Sqlite(&main),
-        figures: Sql::Sqlite(&figures),
+        figures: Sql::Sqlite(&analytics),
     })
     .await?;
     Ok(Copied {
@@ -72,7 +72,7 @@ pub async fn read(
     })
 }
 
-/// In a file without a name, which ends with the process.
+/// Copies a database into an anonymous temporary file, which disappears when the process ends.
 fn temporary_copy(source: &Connection) -> StoreResult<Embedded> {
     let mut connection = Connection::open("").map_err(sql_error)?;
     configure(&connection)?;
@@ -82,7 +82,8 @@ fn temporary_copy(source: &Connection) -> StoreResult<Embedded> {
     Ok(Embedded::new(connection))
 }
 
-/// A copy of the store in the newest format, with all chunks in their table.
+/// Returns a migrated temporary copy of the store, in which all stream chunks have been moved from
+/// the journal to their permanent tables.
 fn migrated(store: &Embedded) -> StoreResult<Embedded> {
     let database = temporary_copy(&store.lock())?;
     migrations::sqlite(&database)?;
@@ -104,19 +105,21 @@ pub async fn write(
 
     let _lock = folder::lock(folder)?;
     let main_file = Partial::of(&folder.join(STORE))?;
-    let figures_file = Partial::of(&folder.join(FIGURES))?;
+    let analytics_file = Partial::of(&folder.join(FIGURES))?;
     let main = create(&main_file, migrations::sqlite)?;
-    let figures = create(&figures_file, migrations::figures)?;
+    let analytics = create(&analytics_file, migrations::figures)?;
     let target = Connections {
         main: Sql::Sqlite(&main),
-        figures: Sql::Sqlite(&figures),
+        figures: Sql::Sqlite(&analytics),
     };
-    let put_back = drop_derived(&target.main).await?;
+
+    let recreate_sql = drop_derived(&target.main).await?;
     let copied = run(target).await?;
-    target.main.batch(&format!("{put_back} COMMIT")).await?;
+    target.main.batch(&format!("{recreate_sql} COMMIT")).await?;
     target.figures.batch("COMMIT").await?;
-    drop((main, figures));
-    backup::install(folder, main_file, figures_file)?;
+
+    drop((main, analytics));
+    backup::install(folder, main_file, analytics_file)?;
     Ok(copied)
 }
 
@@ -130,8 +133,8 @@ fn create(file: &Partial, migrate: fn(&Embedded) -> StoreResult<()>) -> StoreRes
     Ok(database)
 }
 
-/// Drops triggers, whose work is in the source's rows, and indexes, which are built faster in one
-/// go. Returns the SQL that creates them again.
+/// Drops the triggers, because the source's rows already include their effects, and the indexes,
+/// because they are faster to build afterwards. Returns the SQL that creates them again.
 async fn drop_derived(sql: &Sql<'_>) -> Result<String, Failure> {
     // The audit needs the ledger's indexes.
     let list = "SELECT 'DROP ' || type || ' ' || name || ';', sql || ';' FROM sqlite_schema

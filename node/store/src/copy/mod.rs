@@ -1,9 +1,9 @@
-//! Copies a whole store into an empty one, between any two databases.
+//! Copies a complete store into an empty one. Either side may be SQLite or PostgreSQL.
 //!
-//! The source is only read: one from an older release is migrated in a transaction that is never
-//! committed, or in a temporary file. The target gets everything or nothing, so a copy that was
-//! killed can simply be run again. In the end the source is marked, so that a node which starts on
-//! it warns.
+//! The source's data is never changed. A source from an older release is migrated in a transaction
+//! that is never committed, or in a temporary file. The target receives everything or nothing, so
+//! an interrupted copy can simply be run again. Finally, the source is marked as copied, so that a
+//! node which starts on it logs a warning.
 
 mod embedded;
 mod postgres;
@@ -19,7 +19,8 @@ use crate::catalog::{FIGURES, TABLES};
 use crate::damage::Damage;
 use crate::postgres::Settings;
 use crate::sql::{Dialect, Failure, Sql, values};
-use crate::tables::{ledger, streams};
+use crate::tables::money::ledger;
+use crate::tables::streams;
 use crate::verify::verify;
 
 #[derive(Clone, Copy)]
@@ -28,7 +29,7 @@ pub enum Location<'a> {
     Postgres(Settings<'a>),
 }
 
-/// How far the copy of one table is.
+/// The progress of copying one table.
 pub struct Progress {
     pub table: &'static str,
     pub rows: u64,
@@ -41,11 +42,12 @@ pub struct Copied {
     pub ledger: Audit,
     /// The damaged rows of the source, which the copy has too.
     pub damage: BTreeSet<Damage>,
-    /// A source that cannot be written gets no mark.
+    /// Whether the source was marked as copied. This is false if the source is read-only.
     pub is_source_marked: bool,
 }
 
-/// An open store. On PostgreSQL both are one connection.
+/// The connections to a store's main and analytics databases. On PostgreSQL, they are the same
+/// connection.
 #[derive(Clone, Copy)]
 struct Connections<'a> {
     main: Sql<'a>,
@@ -66,7 +68,8 @@ fn refused(problem: impl Into<String>) -> Failure {
     StoreError::Unavailable(problem.into()).into()
 }
 
-/// Whether nobody has used a store, of any format. A node may have been started on it.
+/// Returns whether a store of any release has no users, agents or ledger entries. A node may
+/// already have been started on it.
 pub(crate) async fn is_empty(sql: &Sql<'_>) -> Result<bool, Failure> {
     let used = "SELECT 1 FROM users UNION ALL SELECT 1 FROM agents WHERE did <> 'nobody' UNION ALL SELECT 1 FROM ledger_entries LIMIT 1";
     Ok(!sql.exists(used, &[]).await?)
@@ -82,9 +85,11 @@ async fn require_empty(sql: &Sql<'_>) -> Result<(), Failure> {
     ))
 }
 
+/// Copies the store at `from` to `to`.
+///
 /// # Errors
-/// The source is no store, the target is not empty, a node is using either, or the copy differs
-/// from the source.
+/// Fails if the source is not a store, if the target is not empty, if a node is using either, or if
+/// the copy differs from the source.
 pub async fn copy(
     from: Location<'_>,
     to: Location<'_>,
@@ -94,7 +99,7 @@ pub async fn copy(
         Box::pin(transfer(source, target, progress)).await
     };
 
-    // Before the source is locked, which may be the same database.
+    // Check the target before the source is locked, because both may be the same database.
     if let Location::Postgres(settings) = to {
         Box::pin(postgres::check_target(&settings)).await?;
     }
@@ -106,7 +111,8 @@ pub async fn copy(
             }))
             .await
         }
-        // The two may be one database, and the target would wait for the source's locks.
+        // The target is empty, so an empty source may be the same database. The target would then
+        // wait forever for the source's locks.
         Location::Postgres(_)
             if matches!(from, Location::Postgres(_)) && is_empty(&source.main).await? =>
         {
@@ -136,7 +142,7 @@ async fn transfer(
     let mut damage = BTreeSet::new();
     Box::pin(verify(&source.main, &mut damage)).await?;
 
-    // Migrations add a few rows, and so does a node's first start.
+    // Delete the few rows that migrations and a node's first start have added to the target.
     for table in TABLES.iter().rev() {
         target
             .of(table.name)
@@ -186,7 +192,7 @@ async fn transfer(
     })
 }
 
-/// Sets what the two databases keep in different ways.
+/// Adjusts the data that SQLite and PostgreSQL store differently.
 async fn adapt(target: &Sql<'_>) -> Result<(), Failure> {
     target
         .batch("UPDATE streams SET newest_journal = NULL WHERE newest_journal IS NOT NULL")
@@ -203,12 +209,12 @@ async fn adapt(target: &Sql<'_>) -> Result<(), Failure> {
         .execute("SELECT setval('stream_epochs', ?1)", &values![epoch])
         .await?;
 
-    // A copy has lost nothing, so the first node must not take it for a restored backup.
+    // A copy has lost no data, so the first node must not mistake it for a restored backup.
     target
         .batch("UPDATE meta SET value = '' WHERE key = 'origin'")
         .await?;
 
-    // Here a queued task has its stream's row from the start.
+    // On PostgreSQL, a queued task has a row in `streams` from the moment it is created.
     let statements = "SELECT setval('message_seqs', greatest((SELECT max(seq) FROM messages), expired_upto, erased_upto, 1)) FROM messages_swept;
         WITH added AS (INSERT INTO streams (task, epoch, first_seq, last_seq) SELECT id, 0, 1, 0 FROM work WHERE message IS NULL
             ON CONFLICT (task) DO NOTHING RETURNING task)

@@ -1,4 +1,5 @@
-//! A PostgreSQL database as the source or the target of a copy. Each side is one transaction.
+//! Uses a PostgreSQL database as the source or the target of `muster store copy`. Each side runs in
+//! one transaction.
 
 use super::{Connections, Copied, refused, require_empty};
 use crate::catalog::TABLES;
@@ -8,14 +9,16 @@ use crate::postgres::direct::connected;
 use crate::postgres::{self, Settings};
 use crate::sql::{Failure, Sql};
 
-/// Whether the database has a store. It has none if its first migrations were cut short.
+/// Returns whether the database has a store. A store whose first migrations were interrupted does
+/// not count.
 async fn has_store(sql: &Sql<'_>) -> Result<bool, Failure> {
     sql.exists("SELECT 1 WHERE to_regclass('muster_schema') IS NOT NULL AND to_regclass('ledger_entries') IS NOT NULL", &[]).await
 }
 
 async fn require_unused(sql: &Sql<'_>, side: &str) -> Result<(), Failure> {
-    // A node writes twice a minute at least. Its connection alone might be for another schema, and
-    // may have any name.
+    // A running node writes at least twice a minute, so this requires both a connection and a
+    // recent write. A connection alone proves nothing, because it may use another schema and can
+    // have any application name.
     let used = "SELECT 1 FROM pg_stat_activity WHERE datname = current_database() AND usename IS NOT NULL
         AND application_name NOT IN ('muster store copy', 'psql', 'pg_dump') AND pid <> pg_backend_pid()
         AND EXISTS (SELECT 1 FROM writes WHERE at > now() - interval '1 minute')";
@@ -45,7 +48,8 @@ pub async fn read(
         sql.batch("BEGIN ISOLATION LEVEL REPEATABLE READ").await?;
         migrations::migrate_uncommitted(&sql).await?;
 
-        // Like the migrations, these compactions are never committed.
+        // Move all stream chunks out of the temporary journals. Like the migrations, this is never
+        // committed.
         for journal in sql
             .many("SELECT DISTINCT journal FROM streams WHERE journal IS NOT NULL", &[], |row| row.take())
             .await?
@@ -61,7 +65,7 @@ pub async fn read(
     .await
 }
 
-/// Changes nothing.
+/// Fails if the target already has data or is in use. This changes nothing.
 pub async fn check_target(settings: &Settings<'_>) -> Result<(), Failure> {
     connected(settings, async |sql, _| {
         if has_store(&sql).await? {
@@ -77,7 +81,7 @@ pub async fn write(
     settings: &Settings<'_>,
     run: impl AsyncFnOnce(Connections<'_>) -> Result<Copied, Failure>,
 ) -> Result<Copied, Failure> {
-    let for_each = |statement: &str| {
+    let for_each_table = |statement: &str| {
         TABLES
             .iter()
             .map(|table| statement.replace("{}", table.name))
@@ -86,15 +90,17 @@ pub async fn write(
 
     connected(settings, async |sql, schema| {
         postgres::migrate(&sql, schema, settings.trusted_roles).await?;
-        // What the triggers would do is in the source's rows. This also waits for any other copy.
+        // Disable the triggers, because the source's rows already include their effects. The table
+        // locks also make this wait for any other copy.
         sql.batch(&format!(
             "BEGIN; {}",
-            for_each("ALTER TABLE {} DISABLE TRIGGER USER;")
+            for_each_table("ALTER TABLE {} DISABLE TRIGGER USER;")
         ))
         .await?;
 
         require_empty(&sql).await?;
-        // Foreign keys are checked by plans that were made for empty tables.
+        // Foreign key checks would otherwise use sequential scans, which were planned while the
+        // tables were empty.
         sql.batch("SET LOCAL enable_seqscan = off").await?;
         let copied = run(Connections {
             main: sql,
@@ -104,7 +110,7 @@ pub async fn write(
 
         sql.batch(&format!(
             "{} COMMIT",
-            for_each("ALTER TABLE {} ENABLE TRIGGER USER; ANALYZE {};")
+            for_each_table("ALTER TABLE {} ENABLE TRIGGER USER; ANALYZE {};")
         ))
         .await?;
         Ok(copied)

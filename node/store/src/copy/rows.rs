@@ -1,4 +1,5 @@
-//! Streams the rows of one table from one database into another, a batch in memory at a time.
+//! Copies the rows of one table from one database to another, with only one batch in memory at a
+//! time.
 
 use std::pin::pin;
 
@@ -11,7 +12,7 @@ use crate::sql::{Failure, Row, Sql, Value};
 
 const BATCH_BYTES: usize = 2 * 1024 * 1024;
 
-/// Rows on their way into the target.
+/// Buffers rows and inserts them into the target in batches.
 struct Batch<'a> {
     target: &'a Sql<'a>,
     insert: String,

@@ -1,7 +1,9 @@
-//! Consecutive chunks as bytes, for journals and segments.
+//! The binary encoding of consecutive stream chunks, as used in journal records and compressed
+//! segments.
 //!
-//! The number of chunks comes first, then each chunk: the length of its key plus one (0: no key),
-//! the key, the length of its body, the body. Numbers are LEB128: seven bits a byte, lowest first.
+//! The encoding starts with the number of chunks. Each chunk then has the length of its idempotency
+//! key plus one (0 means no key), the key, the length of its body, and the body. Numbers use
+//! LEB128, which stores seven bits in each byte, lowest bits first.
 
 use bytes::Bytes;
 use muster_protocol::base::json::Json;
@@ -10,18 +12,20 @@ use smol_str::SmolStr;
 
 use crate::damage::is_json;
 
-/// The most chunks that a journal is taken to have lost of one stream at once. Damaged numbers may
-/// claim any.
+/// The maximum number of chunks of one stream that are reported as lost because of a damaged
+/// journal record. The cap is needed because a damaged record may contain any count.
 pub const LOST_MAX: u64 = 8_192;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("a database row that contains stream chunks is damaged")]
 pub struct Damaged;
 
-/// The CRC-32 of these pieces, one after the other.
+/// Returns the CRC-32 of the concatenated pieces.
 pub fn checksum(pieces: &[&[u8]]) -> u32 {
     let mut hasher = crc32fast::Hasher::new();
-    pieces.iter().for_each(|piece| hasher.update(piece));
+    for piece in pieces {
+        hasher.update(piece);
+    }
     hasher.finalize()
 }
 
@@ -41,7 +45,7 @@ pub fn write_chunks(row: &mut Vec<u8>, chunks: &[Chunk]) {
     }
 }
 
-/// The keys and bodies of chunks, of which it is not known yet whether they are intact.
+/// The idempotency keys and bodies of decoded chunks whose integrity has not been checked yet.
 pub struct Unchecked<'a>(Vec<(Option<&'a str>, &'a [u8])>);
 
 impl<'a> Unchecked<'a> {
@@ -58,7 +62,7 @@ impl<'a> Unchecked<'a> {
         Ok(Self(chunks))
     }
 
-    /// For bytes whose checksum has matched.
+    /// Builds the chunks without validating their bodies. The caller must have verified a checksum.
     pub fn trust(self, first_seq: u64) -> Result<Vec<Chunk>, Damaged> {
         let end = first_seq.checked_add(self.0.len() as u64).ok_or(Damaged)?;
         let chunks = (first_seq..end)
@@ -71,7 +75,8 @@ impl<'a> Unchecked<'a> {
         Ok(chunks.collect())
     }
 
-    /// For the bytes of an older release, which have no checksum.
+    /// Builds the chunks after checking that each body is valid JSON. This is for data from older
+    /// releases, which has no checksum.
     pub fn validate(self, first_seq: u64) -> Result<Vec<Chunk>, Damaged> {
         if self.0.iter().all(|(_, body)| is_json(body)) {
             self.trust(first_seq)
@@ -98,7 +103,7 @@ pub fn read_number(rest: &mut &[u8]) -> Result<u64, Damaged> {
     for shift in (0..64).step_by(7) {
         let byte = take(rest, 1)?[0];
         let bits = u64::from(byte & 0x7F);
-        // The tenth byte has room for one bit.
+        // Only one bit of the tenth byte fits into a `u64`.
         if shift == 63 && bits > 1 {
             return Err(Damaged);
         }

@@ -1,13 +1,17 @@
-//! PostgreSQL's journals as every node sees them. `postgres::journal_writer` is the side of the
-//! node that writes one.
+//! Reads, fences and compacts PostgreSQL's chunk journals. Any node can do this, while
+//! `postgres::journal_writer` has the code of the node that writes a journal.
 //!
-//! A journal belongs to one process and lives for some seconds. Each commit adds one row, with a
-//! record for each stream. A stream is *attached* to the journal that `streams.journal` names. Its
-//! row does not change meanwhile, so locking that row does not stop its writer. Whoever claims or
-//! ends it first adds it to the journal's *fence*, which every write checks, and then compacts its
-//! tail.
+//! A journal is temporary storage for new stream chunks. It belongs to one process and exists for
+//! some seconds. Each commit adds one row, which contains one record for each stream with new
+//! chunks. The chunks that a stream has in a journal are its *tail*. Compaction moves them to
+//! permanent storage.
 //!
-//! A journal's id is its shard column: its fence and its rows are on one worker of Citus.
+//! A stream is *attached* to the journal in its column `streams.journal`. Appends to the journal do
+//! not touch the stream's row, so locking that row does not stop them. To take over or end a
+//! stream, a node first adds the stream to the journal's *fence*, a list of streams that may no
+//! longer be written. Every write checks the fence. The node then compacts the tail.
+//!
+//! Citus shards by journal id, so a journal's fence and rows are on the same Citus worker.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -19,15 +23,15 @@ use super::segments::Packed;
 use crate::damage::Damage;
 use crate::sql::{Dialect, Failure, Row, Sql, Value, values};
 
-/// A journal with this many fenced streams is closed for all: its node is gone, or is handing them
-/// over.
+/// A journal with this many fenced streams is closed completely, because its node has evidently
+/// stopped or is handing its streams over.
 const FENCED_MAX: usize = 100;
-/// Streams that one transaction compacts.
+/// The maximum number of streams that one transaction compacts.
 pub const COMPACTED_MAX: usize = 256;
-/// The size of a record before compression, and so of a tail.
+/// The maximum uncompressed size of a stream's tail, which also limits each record.
 pub const TAIL_BYTES_MAX: usize = 1024 * 1024;
 const DICTIONARY_BYTES_MAX: usize = 1024;
-/// No chunk's body is shorter.
+/// The minimum size of a chunk's body.
 const CHUNK_BYTES_MIN: u64 = 88;
 
 /// A stream whose chunks after `last_seq` are in `journal`.
@@ -38,11 +42,12 @@ pub struct Attachment {
     pub last_seq: u64,
 }
 
-/// Encodes or decodes the records of one tail in their order. A record is its first seq, its plain
-/// length, and an LZ4 block whose dictionary is the record before it. One stream can thus be read
-/// without the others.
+/// Encodes or decodes the records of one stream's tail, in order. A record consists of its first
+/// sequence number, its uncompressed length and an LZ4 block. The block's dictionary is the same
+/// stream's previous record, so one stream can be read without the others.
 ///
-/// The block holds the chunks, and then a checksum. Older nodes do not write that, and ignore it.
+/// The block contains the chunks, followed by a checksum. Older nodes neither write nor check the
+/// checksum.
 #[derive(Default)]
 pub struct RecordCodec {
     previous: Vec<u8>,
@@ -55,6 +60,7 @@ impl RecordCodec {
         let first_seq = chunks.first().map_or(0, |chunk| chunk.seq);
         let sum = checksum(first_seq, &plain);
         plain.extend(sum);
+
         let mut record = Vec::new();
         codec::write_number(&mut record, first_seq);
         codec::write_number(&mut record, plain.len() as u64);
@@ -97,9 +103,10 @@ impl RecordCodec {
     }
 }
 
-/// A record, taken apart.
+/// The fields of an encoded record.
 struct Parts<'a> {
     first_seq: u64,
+    /// The length of `block` after decompression.
     length: u64,
     block: &'a [u8],
 }
@@ -126,8 +133,9 @@ fn has_checksum(plain: &[u8], first_seq: u64) -> bool {
         .is_some_and(|(chunks, sum)| *sum == checksum(first_seq, chunks))
 }
 
-/// Whether a record is of an earlier tail, which ended by `compacted_seq`. The checksum tells if
-/// only its seq is damaged.
+/// Returns whether a record belongs to an earlier tail, which was compacted up to `compacted_seq`.
+/// The checksum distinguishes such a record from the current tail's first record with a damaged
+/// sequence number.
 fn is_compacted(record: &[u8], compacted_seq: u64) -> bool {
     let mut rest = record;
     codec::read_number(&mut rest).is_ok_and(|first_seq| first_seq <= compacted_seq)
@@ -136,21 +144,20 @@ fn is_compacted(record: &[u8], compacted_seq: u64) -> bool {
             .is_ok_and(|plain| has_checksum(&plain, compacted_seq + 1))
 }
 
-/// The chunks after `compacted_seq` in a stream's records. All from a damaged record on are lost,
-/// since each record is the dictionary of the next.
+/// Decodes the chunks after `compacted_seq` from a stream's records. A damaged record also makes
+/// all later records unreadable, because each record is the dictionary of the next.
 fn read_tail(records: &[Vec<u8>], compacted_seq: u64) -> Vec<Chunk> {
     let mut codec = RecordCodec::default();
     let mut tail = Vec::new();
-    for (place, record) in records
+    for (index, record) in records
         .iter()
         .enumerate()
         .skip_while(|(_, record)| is_compacted(record, compacted_seq))
     {
         let next_seq = compacted_seq + tail.len() as u64 + 1;
         let Ok(chunks) = codec.decode(record, next_seq) else {
-            tail.extend(
-                (next_seq..next_seq + count_lost(&records[place..], next_seq)).map(Chunk::lost),
-            );
+            let lost_count = count_lost(&records[index..], next_seq);
+            tail.extend((next_seq..next_seq + lost_count).map(Chunk::lost));
             break;
         };
         tail.extend(chunks);
@@ -159,8 +166,9 @@ fn read_tail(records: &[Vec<u8>], compacted_seq: u64) -> Vec<Chunk> {
     tail
 }
 
-/// How many chunks from `first_seq` on these records may have held. Too many is safe: too few would
-/// give seqs that readers have seen to other chunks.
+/// Estimates how many chunks these unreadable records contained, starting at `first_seq`. An
+/// overestimate is safe. An underestimate would reuse sequence numbers that readers have already
+/// seen.
 fn count_lost(records: &[Vec<u8>], first_seq: u64) -> u64 {
     let parts = records.iter().filter_map(|record| Parts::of(record).ok());
     let end = parts
@@ -178,19 +186,19 @@ fn count_lost(records: &[Vec<u8>], first_seq: u64) -> u64 {
 
 fn by_journal(streams: &[Attachment]) -> BTreeMap<i64, Vec<TaskId>> {
     let mut groups: BTreeMap<i64, Vec<TaskId>> = BTreeMap::new();
-    streams
-        .iter()
-        .for_each(|stream| groups.entry(stream.journal).or_default().push(stream.task));
+    for stream in streams {
+        groups.entry(stream.journal).or_default().push(stream.task);
+    }
     groups
 }
 
-/// The committed tails of these locked streams, in their order.
+/// Returns the committed tail of each stream, and reports any damage. The streams must be locked.
 pub async fn tails(sql: &Sql<'_>, streams: &[Attachment]) -> Result<Vec<Vec<Chunk>>, Failure> {
     let tails = unreported_tails(sql, streams).await?;
     for (stream, tail) in streams.iter().zip(&tails) {
-        damage_in(stream.task, tail)
-            .into_iter()
-            .for_each(Damage::report);
+        if let Some(damage) = damage_in(stream.task, tail) {
+            damage.report();
+        }
     }
     Ok(tails)
 }
@@ -201,32 +209,33 @@ pub fn damage_in(task: TaskId, tail: &[Chunk]) -> Option<Damage> {
         .map(|_| Damage::of("stream_journal_rows", task))
 }
 
-/// Like [`tails`], for streams that are not locked. The tail of one that is compacted meanwhile may
-/// look damaged.
+/// Like [`tails`], but does not report damage, so the streams need not be locked. If a stream is
+/// compacted concurrently, its tail may wrongly appear damaged.
 pub async fn unreported_tails(
     sql: &Sql<'_>,
     streams: &[Attachment],
 ) -> Result<Vec<Vec<Chunk>>, Failure> {
-    let of_one = "SELECT ?2::uuid, records[array_position(tasks, ?2)] FROM stream_journal_rows
+    let single_stream_query =
+        "SELECT ?2::uuid, records[array_position(tasks, ?2)] FROM stream_journal_rows
         WHERE journal = ?1 AND ?2 = ANY(tasks) ORDER BY number";
-    let of_many =
+    let multi_stream_query =
         "SELECT task, record FROM stream_journal_rows, unnest(tasks, records) x (task, record)
         WHERE journal = ?1 AND task = ANY(?2) ORDER BY number";
     let mut records: HashMap<TaskId, Vec<Vec<u8>>> = HashMap::new();
     for (journal, tasks) in by_journal(streams) {
         let (query, tasks) = if let [task] = tasks[..] {
-            (of_one, task.into())
+            (single_stream_query, task.into())
         } else {
-            (of_many, Value::ids(tasks))
+            (multi_stream_query, Value::ids(tasks))
         };
-        let found: Vec<(TaskId, Vec<u8>)> = sql
+        let rows: Vec<(TaskId, Vec<u8>)> = sql
             .many(query, &[journal.into(), tasks], |row| {
                 Ok((row.take()?, row.cell()?.bytes().to_vec()))
             })
             .await?;
-        found
-            .into_iter()
-            .for_each(|(task, record)| records.entry(task).or_default().push(record));
+        for (task, record) in rows {
+            records.entry(task).or_default().push(record);
+        }
     }
 
     let read = |stream: &Attachment| {
@@ -238,24 +247,25 @@ pub async fn unreported_tails(
     Ok(streams.iter().map(read).collect())
 }
 
-/// Fails until these tails cannot grow any more. The fence is changed between two attempts of the
-/// transaction, because all of a node's streams wait while it is locked.
+/// Succeeds only if these streams are fenced, so that their tails can no longer grow. Otherwise, it
+/// fails with the statements that add the fences, which run before the transaction is retried. They
+/// run separately because all streams of a journal have to wait while its fence is locked.
 pub async fn require_fenced(sql: &Sql<'_>, streams: &[Attachment]) -> Result<(), Failure> {
-    let is_open =
+    let unfenced_query =
         "SELECT 1 FROM stream_journals WHERE journal = ?1 AND NOT closed AND NOT fenced @> ?2";
     let mut updates = Vec::new();
     for (journal, tasks) in by_journal(streams) {
-        let list = tasks
+        let task_ids = tasks
             .iter()
             .map(ToString::to_string)
             .collect::<Vec<_>>()
             .join(",");
         if sql
-            .exists(is_open, &[journal.into(), Value::ids(tasks)])
+            .exists(unfenced_query, &[journal.into(), Value::ids(tasks)])
             .await?
         {
             updates.push(format!(
-                "UPDATE stream_journals SET fenced = fenced || '{{{list}}}'::uuid[], closed = cardinality(fenced) >= {FENCED_MAX}
+                "UPDATE stream_journals SET fenced = fenced || '{{{task_ids}}}'::uuid[], closed = cardinality(fenced) >= {FENCED_MAX}
                 WHERE journal = {journal} AND NOT closed"
             ));
         }
@@ -268,7 +278,7 @@ pub async fn require_fenced(sql: &Sql<'_>, streams: &[Attachment]) -> Result<(),
     }
 }
 
-/// Locks streams, and returns those that are attached.
+/// Locks the selected streams, and returns those that are attached to a journal.
 async fn lock(
     sql: &Sql<'_>,
     selection: &str,
@@ -294,13 +304,14 @@ async fn lock(
         .collect())
 }
 
-/// Compacts the tails of locked streams that nobody can write to, and detaches them.
+/// Moves the tails into permanent storage, and detaches the streams from their journals. The
+/// streams must be locked, and their journals must no longer accept writes for them.
 pub async fn compact(sql: &Sql<'_>, streams: &[Attachment]) -> Result<(), Failure> {
     let tails = tails(sql, streams).await?;
     let mut packed = Packed::default();
-    let mut heads = Vec::new();
+    let mut stream_updates = Vec::new();
     for (stream, tail) in streams.iter().zip(&tails) {
-        heads.push(Vec::from(values![
+        stream_updates.push(Vec::from(values![
             stream.task,
             tail.len(),
             packed.add(stream.task, tail)
@@ -309,10 +320,11 @@ pub async fn compact(sql: &Sql<'_>, streams: &[Attachment]) -> Result<(), Failur
 
     packed.insert(sql).await?;
     let detach = "UPDATE streams SET last_seq = last_seq + ?2, packed_bytes = packed_bytes + ?3, journal = NULL WHERE task IN (?1)";
-    sql.each(detach, &heads).await.map(drop)
+    sql.each(detach, &stream_updates).await.map(drop)
 }
 
-/// Locks these streams and detaches them, so that their rows say where they end.
+/// Locks these streams and detaches them from their journals, so that `streams.last_seq` is
+/// accurate.
 pub async fn detach(sql: &Sql<'_>, tasks: Vec<TaskId>) -> Result<(), Failure> {
     if sql.dialect() == Dialect::Sqlite || tasks.is_empty() {
         return Ok(());
@@ -322,8 +334,8 @@ pub async fn detach(sql: &Sql<'_>, tasks: Vec<TaskId>) -> Result<(), Failure> {
     Box::pin(compact(sql, &streams)).await
 }
 
-/// Detaches some streams from a journal that nobody writes any more. Returns whether there were
-/// any.
+/// Detaches one batch of streams from a journal that is no longer written. Returns whether any were
+/// attached.
 pub async fn detach_some(sql: &Sql<'_>, journal: i64) -> Result<bool, Failure> {
     let streams = lock(
         sql,
@@ -335,7 +347,7 @@ pub async fn detach_some(sql: &Sql<'_>, journal: i64) -> Result<bool, Failure> {
     Ok(!streams.is_empty())
 }
 
-/// Blanks the records that ended streams have left in the journals that still exist.
+/// Erases the records of these ended streams from all journals that still exist.
 pub async fn erase(sql: &Sql<'_>, tasks: &[TaskId]) -> Result<(), Failure> {
     if sql.dialect() == Dialect::Sqlite {
         return Ok(());
@@ -352,7 +364,7 @@ pub async fn erase(sql: &Sql<'_>, tasks: &[TaskId]) -> Result<(), Failure> {
         return Ok(());
     }
 
-    // A first seq of 0 is no part of any tail.
+    // The replacement record has the sequence number 0, so readers skip it as already compacted.
     let blank = "UPDATE stream_journal_rows SET records = ARRAY(SELECT CASE WHEN task = ANY(?2) THEN ?3 ELSE record END
             FROM unnest(tasks, records) WITH ORDINALITY x (task, record, place) ORDER BY place)
         WHERE journal = ?1 AND tasks && ?2";

@@ -1,26 +1,29 @@
-//! Where a stream's chunks are stored, and how they are read as one log.
+//! Stores the chunks of streams, and reads them back as one log. A stream is the output of a task,
+//! and a chunk is one piece of it, identified by its sequence number (`seq`).
 //!
-//! Each chunk up to `streams.last_seq` is in a compressed [segment](segments) or in a [row](rows)
-//! of its own. The chunks after that seq are the stream's *tail*. They are in a journal, which many
-//! streams share: [`journals`] on PostgreSQL, and `sqlite::journal` in the embedded store. To
-//! *compact* a tail is to move it into segments and rows.
+//! Each chunk up to `streams.last_seq` is stored either in a [segment](segments), which is a
+//! compressed range of chunks, or in its own [row](rows). The later chunks are the stream's *tail*.
+//! They are in a *journal*, a staging table whose rows combine the new chunks of many streams.
+//! The journal is implemented in [`journals`] for PostgreSQL, and in `sqlite::journal` for SQLite.
+//! *Compaction* moves a tail into segments and rows.
 //!
-//! Each of these has a checksum, except the rows and tails of older releases. A chunk that is
-//! damaged or missing is read as `Chunk::lost`, so no transaction fails for it.
+//! All of these have checksums, except for rows and tails that older releases wrote. A damaged or
+//! missing chunk is read as `Chunk::lost`, so it never makes a transaction fail.
 //!
 //! # Writing
-//! Chunks that arrive at a model's pace wait until 3 ms after the last such commit, so that more of
-//! them share a commit. A first chunk or a burst does not wait. An embedded commit includes 256 KiB
-//! of large appends, and other writes overtake the rest.
+//! Chunks that trickle in, as a model's tokens do, wait until 3 ms after the previous commit of
+//! such chunks, so that more of them share a commit. A stream's first chunk and bursts of chunks do
+//! not wait. On SQLite, one commit includes up to 256 KiB of large appends, and other writes may
+//! overtake the remaining large appends.
 //!
-//! On PostgreSQL, a stream's first appends lock its row. So does any append that starts a task or
-//! saves step records or a checkpoint. The second append attaches the stream to the node's journal,
-//! and from then on one `INSERT` commits all attached streams. The node keeps the tails in memory.
-//! Every ten seconds it opens a new journal, and compacts and deletes the old one. It also compacts
-//! a stream before ending it or handing it over.
+//! On PostgreSQL, a stream's first appends lock the stream's row. So does any append that starts a
+//! task or saves step records or a checkpoint. The second append attaches the stream to the node's
+//! journal. From then on, one `INSERT` commits the new chunks of all attached streams. The node
+//! also caches the tails in memory. Every ten seconds, it opens a new journal, and compacts and
+//! deletes the old one. It also compacts a stream before the stream ends or moves to another node.
 //!
-//! Citus distributes journals by their id and segments by their task, so no statement may join them
-//! with another table.
+//! Citus shards journals by their id and segments by their task, so no statement may join them with
+//! another table.
 
 pub mod codec;
 pub mod journals;
@@ -29,5 +32,6 @@ pub mod reading;
 pub mod rows;
 pub mod segments;
 
-/// PostgreSQL's format since streams are packed, and move to their producers.
+/// The PostgreSQL store format that introduced segments and journals, and that lets a stream move
+/// to the node of its producer.
 pub const FORMAT: usize = 38;

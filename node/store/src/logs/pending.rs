@@ -1,12 +1,14 @@
-//! Finds *pending* segments: those that a stream's row counts, but that cannot be read yet.
+//! Finds *pending* segments. A segment is a compressed range of a stream's chunks. It is pending if
+//! the stream's row already includes its sequence numbers, but the segment is not visible yet.
 //!
-//! Citus commits the row on its coordinator first, and then the segment on a worker. That takes a
-//! moment, or about a minute if one of them fails in between. Meanwhile a lookup would miss the
-//! segment's keys, and a deletion would leave it behind.
+//! This happens on Citus, which commits the stream's row on its coordinator first, and then the
+//! segment on a worker. The delay is usually brief, but it is about a minute if either server fails
+//! in between. During the delay, a lookup would miss the segment's idempotency keys, and a deletion
+//! would leave the segment behind.
 //!
-//! A worker's failover can also lose a segment. Inserting an empty one under the same key tells the
-//! two apart: that waits for a pending segment and then does nothing. In the place of a lost one it
-//! stays, and is read as damaged.
+//! A worker's failover can also lose a segment. To distinguish the two cases, the store inserts an
+//! empty segment with the same primary key. If the real segment is pending, the insert waits for it
+//! and then does nothing. If the real segment was lost, the empty one stays and is read as damaged.
 
 use std::collections::HashMap;
 use std::ops::RangeInclusive;
@@ -16,24 +18,26 @@ use muster_protocol::base::ids::TaskId;
 use super::segments::CHUNKS_MAX;
 use crate::sql::{Dialect, Failure, Row, Sql, Value, values};
 
-/// Only Citus has that table.
+/// An SQL condition that detects Citus by one of its catalog tables.
 const IS_CITUS: &str = "to_regclass('pg_dist_partition') IS NOT NULL";
-/// How long an empty segment waits for a pending one, and so keeps a connection.
+/// How long the insert of an empty segment waits for a pending one. It occupies a connection
+/// meanwhile.
 const WAIT_MS: u32 = 250;
 
-/// The seqs of a stream that are checked, and how many of them were found.
+/// A range of a stream's sequence numbers, and how many chunks were found in that range.
 struct Coverage {
     first_seq: u64,
     last_seq: u64,
     found: u64,
 }
 
-/// The `tasks` whose streams have a pending segment with chunks up to the seq `upto`.
+/// Returns the `tasks` whose streams have a pending segment with sequence numbers up to `upto`.
 pub async fn find(sql: &Sql<'_>, tasks: Vec<TaskId>, upto: u64) -> Result<Vec<TaskId>, Failure> {
     if sql.dialect() == Dialect::Sqlite || tasks.is_empty() {
         return Ok(Vec::new());
     }
-    // Plain PostgreSQL is spared the counting.
+
+    // Without Citus, the query returns no rows and counts nothing.
     let query = format!(
         "SELECT task, first_seq, least(last_seq, ?2),
             (SELECT count(*) FROM chunks c WHERE c.task = s.task AND seq BETWEEN s.first_seq AND ?2)
@@ -49,34 +53,40 @@ pub async fn find(sql: &Sql<'_>, tasks: Vec<TaskId>, upto: u64) -> Result<Vec<Ta
             },
         ))
     };
-    let asked = values![Value::ids(tasks), upto];
-    let mut streams: HashMap<TaskId, Coverage> =
-        sql.many(&query, &asked, read).await?.into_iter().collect();
+
+    let parameters = values![Value::ids(tasks), upto];
+    let mut streams: HashMap<TaskId, Coverage> = sql
+        .many(&query, &parameters, read)
+        .await?
+        .into_iter()
+        .collect();
     if streams.is_empty() {
         return Ok(Vec::new());
     }
 
     let query = "SELECT task, first_seq, last_seq FROM stream_segments WHERE task = ANY(?1) AND last_seq <= ?2";
-    let asked = values![
+    let parameters = values![
         Value::ids(streams.keys().copied()),
         upto.saturating_add(CHUNKS_MAX)
     ];
     let segments: Vec<(TaskId, u64, u64)> = sql
-        .many(query, &asked, |row| {
+        .many(query, &parameters, |row| {
             Ok((row.take()?, row.take()?, row.take()?))
         })
         .await?;
+
     for (task, first_seq, last_seq) in segments {
         if let Some(stream) = streams.get_mut(&task) {
             stream.found +=
                 (last_seq.min(stream.last_seq) + 1).saturating_sub(first_seq.max(stream.first_seq));
         }
     }
+
     streams.retain(|_, stream| stream.first_seq + stream.found <= stream.last_seq);
     Ok(streams.into_keys().collect())
 }
 
-/// Whether a segment can be pending at all.
+/// Returns whether segments can be pending in this database.
 pub async fn is_possible(sql: &Sql<'_>) -> Result<bool, Failure> {
     Ok(sql.dialect() == Dialect::Postgres
         && sql
@@ -84,33 +94,35 @@ pub async fn is_possible(sql: &Sql<'_>) -> Result<bool, Failure> {
             .await?)
 }
 
-/// The seqs that a stream's row counts, but that no row and no segment has. Empty if the stream
-/// changes meanwhile.
+/// Returns the ranges of sequence numbers that the stream should have, but that are in no chunk row
+/// or segment. Returns no ranges if the stream changes concurrently.
 pub async fn gaps(sql: &Sql<'_>, task: TaskId) -> Result<Vec<RangeInclusive<u64>>, Failure> {
     fn run(row: &mut Row<'_>) -> Result<(u64, u64), Failure> {
         Ok((row.take()?, row.take()?))
     }
-    let of_stream = "SELECT first_seq, last_seq FROM streams WHERE task = ?1";
-    let of_segments = "SELECT first_seq, last_seq FROM stream_segments WHERE task = ?1";
-    let of_rows = "SELECT min(seq), max(seq)
+    let stream_query = "SELECT first_seq, last_seq FROM streams WHERE task = ?1";
+    let segments_query = "SELECT first_seq, last_seq FROM stream_segments WHERE task = ?1";
+    let rows_query = "SELECT min(seq), max(seq)
         FROM (SELECT seq, seq - row_number() OVER (ORDER BY seq) AS run FROM chunks WHERE task = ?1) c GROUP BY run";
-    let asked = values![task];
-    let Some((first_seq, last_seq)) = sql.optional(of_stream, &asked, run).await? else {
+
+    let parameters = values![task];
+    let Some((first_seq, last_seq)) = sql.optional(stream_query, &parameters, run).await? else {
         return Ok(Vec::new());
     };
 
-    let mut runs = sql.many(of_segments, &asked, run).await?;
-    runs.extend(sql.many(of_rows, &asked, run).await?);
-    if sql.optional(of_stream, &asked, run).await? != Some((first_seq, last_seq)) {
+    let mut stored_ranges = sql.many(segments_query, &parameters, run).await?;
+    stored_ranges.extend(sql.many(rows_query, &parameters, run).await?);
+    if sql.optional(stream_query, &parameters, run).await? != Some((first_seq, last_seq)) {
         return Ok(Vec::new());
     }
 
-    runs.retain(|(first, last)| first <= last && *first <= last_seq);
-    runs.sort_unstable();
-    runs.push((last_seq + 1, last_seq));
+    stored_ranges.retain(|(first, last)| first <= last && *first <= last_seq);
+    stored_ranges.sort_unstable();
+    stored_ranges.push((last_seq + 1, last_seq));
+
     let mut gaps = Vec::new();
     let mut next_seq = first_seq;
-    for (first, last) in runs {
+    for (first, last) in stored_ranges {
         if first > next_seq {
             gaps.push(next_seq..=first - 1);
         }
@@ -120,7 +132,8 @@ pub async fn gaps(sql: &Sql<'_>, task: TaskId) -> Result<Vec<RangeInclusive<u64>
     Ok(gaps)
 }
 
-/// Asks for a retry, after an empty segment was inserted at the end of each gap in these streams.
+/// Always fails with a request to retry the transaction. Before the retry, an empty segment is
+/// inserted at the end of each gap in these streams.
 pub async fn retry<T>(sql: &Sql<'_>, tasks: &[TaskId]) -> Result<T, Failure> {
     let mut inserts = Vec::new();
     for task in tasks {
@@ -137,7 +150,7 @@ pub async fn retry<T>(sql: &Sql<'_>, tasks: &[TaskId]) -> Result<T, Failure> {
     Err(Failure::RetryAfter(inserts))
 }
 
-/// Asks for a retry if one of these ended tasks has a pending segment.
+/// Fails with a request to retry if one of these ended tasks has a pending segment.
 pub async fn require_deletable(sql: &Sql<'_>, tasks: &[TaskId], upto: u64) -> Result<(), Failure> {
     if sql.dialect() == Dialect::Sqlite {
         return Ok(());

@@ -1,8 +1,11 @@
-//! Reads a stream from its rows, its segments and PostgreSQL's journals. The embedded store's tails
-//! are in memory.
+//! Reads a stream's chunks from the three places where they may be stored: individual rows,
+//! compressed segments and PostgreSQL's journals. A journal temporarily stores the newest chunks,
+//! which are called the stream's *tail*. Compaction later moves them into rows and segments. With
+//! SQLite, the tails are in memory and are not read here.
 //!
-//! The statements share no snapshot, and on Citus not even a server. So a read is bounded by the
-//! stream's row, and is repeated if a compaction or a purge has changed that meanwhile.
+//! The statements do not share a snapshot, and on Citus they may even run on different servers. A
+//! read therefore stays within the range that the stream's row describes, and is repeated if a
+//! compaction or purge has changed that row in the meantime.
 
 use futures_util::future::try_join;
 use muster_protocol::base::ids::TaskId;
@@ -14,14 +17,16 @@ use super::{pending, rows, segments};
 use crate::damage::Damage;
 use crate::sql::{Failure, Row, Sql, values};
 
-/// The most lost chunks that are made at once.
+/// The maximum number of placeholders for lost chunks that one read creates.
 const MISSING_MAX: usize = 1_024;
 
-/// A stream's row.
+/// The columns of a stream's row that say where its chunks are stored.
 #[derive(Default, PartialEq, Eq)]
 struct Layout {
+    /// Increases whenever a node takes ownership of the stream.
     epoch: u64,
     first_seq: u64,
+    /// The last sequence number that is stored in a row or segment.
     compacted_seq: u64,
     has_segments: bool,
     journal: Option<i64>,
@@ -52,7 +57,7 @@ impl Layout {
     }
 }
 
-/// A stream as it was at one moment.
+/// A snapshot of a stream, from which its chunks can be read.
 pub struct Log {
     task: TaskId,
     layout: Layout,
@@ -64,10 +69,11 @@ impl Log {
         Self::open_upto(sql, task, u64::MAX).await
     }
 
-    /// Leaves out a tail that begins after `upto`.
+    /// Like [`Self::open`], but skips reading the tail if it begins after `upto`.
     async fn open_upto(sql: &Sql<'_>, task: TaskId, upto: u64) -> Result<Self, Failure> {
         let before = Layout::read(sql, task).await?;
-        let Some(journal) = before.journal.filter(|_| upto > before.compacted_seq) else {
+        let needs_tail = upto > before.compacted_seq;
+        let (true, Some(journal)) = (needs_tail, before.journal) else {
             return Ok(Self {
                 task,
                 layout: before,
@@ -83,8 +89,8 @@ impl Log {
         let tails = Box::pin(journals::unreported_tails(sql, &attached)).await;
         let layout = Layout::read(sql, task).await?;
 
-        // After a compaction, segments and rows have all that was acknowledged before this read
-        // began.
+        // If the tail was compacted in the meantime, the segments and rows now contain every chunk
+        // that was acknowledged before this read began.
         let is_same_tail =
             (layout.journal, layout.compacted_seq) == (before.journal, before.compacted_seq);
         let tail = if is_same_tail {
@@ -94,7 +100,9 @@ impl Log {
         };
 
         let log = Self { task, layout, tail };
-        log.damage_in_tail().into_iter().for_each(Damage::report);
+        if let Some(damage) = log.damage_in_tail() {
+            damage.report();
+        }
         Ok(log)
     }
 
@@ -118,7 +126,7 @@ impl Log {
         self.layout.compacted_seq + self.tail.len() as u64
     }
 
-    /// The newest chunks that fit both limits, oldest first.
+    /// Returns the newest chunks that fit both limits, oldest first.
     pub async fn newest(
         &self,
         sql: &Sql<'_>,
@@ -161,8 +169,9 @@ impl Log {
         Ok(newest)
     }
 
-    /// The chunk `seq` was not found. Returns lost chunks for it and some that follow, or none if
-    /// it may have been purged.
+    /// Handles the case that the chunk `seq` was not found. Returns placeholders for it and for the
+    /// missing chunks that follow it. Returns nothing if the stream has changed, because the chunk
+    /// may then have been purged.
     async fn missing(&self, sql: &Sql<'_>, seq: u64, upto: u64) -> Result<Vec<Chunk>, Failure> {
         let gaps = pending::gaps(sql, self.task).await?;
         if Layout::read(sql, self.task).await? != self.layout {
@@ -183,7 +192,8 @@ impl Log {
             .collect())
     }
 
-    /// Some of the chunks that follow `after`; none if the next one is missing.
+    /// Returns some consecutive chunks that follow `after`. The list is empty if the very next
+    /// chunk is missing.
     async fn next(
         &self,
         sql: &Sql<'_>,
@@ -213,14 +223,19 @@ impl Log {
         Ok(consecutive(found, after + 1..))
     }
 
+    /// Returns the sequence number of each chunk that has one of these idempotency keys.
     pub async fn seqs_of_keys(
         &self,
         sql: &Sql<'_>,
         keys: &[SmolStr],
     ) -> Result<Vec<(SmolStr, u64)>, Failure> {
         let keys: Vec<&str> = keys.iter().map(SmolStr::as_str).collect();
-        let packed = Vec::from_iter(self.layout.has_segments.then_some(self.task));
-        let find_pending = Box::pin(pending::find(sql, packed, segments::KEYED_SEQ_MAX));
+        let tasks_with_segments = Vec::from_iter(self.layout.has_segments.then_some(self.task));
+        let find_pending = Box::pin(pending::find(
+            sql,
+            tasks_with_segments,
+            segments::KEYED_SEQ_MAX,
+        ));
         let (mut found, pending) =
             try_join(rows::seqs_of_keys(sql, self.task, &keys), find_pending).await?;
         if self.layout.has_segments {
@@ -236,7 +251,7 @@ impl Log {
     }
 }
 
-/// The chunks up to the first that does not have the expected seq.
+/// Returns the leading chunks whose sequence numbers match `seqs`.
 fn consecutive(chunks: Vec<Chunk>, seqs: impl Iterator<Item = u64>) -> Vec<Chunk> {
     chunks
         .into_iter()
@@ -246,14 +261,21 @@ fn consecutive(chunks: Vec<Chunk>, seqs: impl Iterator<Item = u64>) -> Vec<Chunk
         .collect()
 }
 
+/// Returns how many of the leading chunks fit into `bytes_max`.
 fn count_within(chunks: &[Chunk], bytes_max: usize) -> usize {
-    let fitting = chunks.iter().scan(bytes_max, |room, chunk| {
-        room.checked_sub(chunk.weight()).map(|left| *room = left)
-    });
-    fitting.count()
+    let mut remaining_bytes = bytes_max;
+    for (index, chunk) in chunks.iter().enumerate() {
+        if chunk.weight() > remaining_bytes {
+            return index;
+        }
+        remaining_bytes -= chunk.weight();
+    }
+
+    chunks.len()
 }
 
-/// The chunks with `after < seq <= upto` that fit `bytes_max`, but at least one.
+/// Returns the chunks with `after < seq <= upto` that fit into `bytes_max`. The first chunk is
+/// always included.
 pub async fn read_chunks(
     sql: &Sql<'_>,
     task: TaskId,
@@ -262,8 +284,8 @@ pub async fn read_chunks(
     bytes_max: usize,
 ) -> Result<Vec<Chunk>, Failure> {
     'attempts: loop {
-        let reach = after.saturating_add(rows::most_within(bytes_max));
-        let log = Log::open_upto(sql, task, upto.min(reach)).await?;
+        let last_reachable_seq = after.saturating_add(rows::most_within(bytes_max));
+        let log = Log::open_upto(sql, task, upto.min(last_reachable_seq)).await?;
         let mut position = after.max(log.first_seq() - 1);
         let mut chunks = Vec::new();
         let mut bytes = 0;
@@ -281,7 +303,7 @@ pub async fn read_chunks(
             bytes += next.iter().map(Chunk::weight).sum::<usize>();
             chunks.extend(next);
 
-            // Rows end early only when the next one does not fit.
+            // Without segments, a read stops early only if the next chunk does not fit.
             if !log.layout.has_segments && position < log.layout.compacted_seq {
                 break;
             }

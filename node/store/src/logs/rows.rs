@@ -1,5 +1,5 @@
-//! The chunks that have a row each: large ones, those of short runs, and all that older releases
-//! wrote.
+//! Reads and writes the stream chunks that have their own row in the table `chunks`. These are
+//! large chunks, runs that are too short to compress, and all chunks that older releases wrote.
 
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::json::Json;
@@ -10,7 +10,7 @@ use super::codec;
 use crate::damage::{Damage, is_json};
 use crate::sql::{Column, Dialect, Failure, Row, Sql, Value, values};
 
-/// What [`decode`] takes.
+/// The columns that [`decode`] expects.
 pub const COLUMNS: &str = "task, seq, body, key, checksum";
 
 pub fn checksum(chunk: &Chunk) -> i64 {
@@ -29,7 +29,8 @@ fn checksum_of(seq: u64, key: &[u8], body: &[u8]) -> i64 {
     codec::checksum(&[&seq.to_le_bytes(), key, body]).into()
 }
 
-/// A damaged row is a lost chunk that keeps its key, since the table's index still has that.
+/// Decodes a row. A damaged row becomes a placeholder for a lost chunk. The placeholder retains the
+/// idempotency key, because the table's index still contains that key.
 pub fn decode(row: &mut Row<'_>) -> Result<(TaskId, Chunk), Failure> {
     let task = row.take()?;
     let seq = row.take()?;
@@ -78,7 +79,7 @@ pub async fn insert(sql: &Sql<'_>, chunks: &[(TaskId, &Chunk)]) -> Result<(), Fa
     .map(drop)
 }
 
-/// The chunks up to `upto`, newest first.
+/// Returns the chunks up to the sequence number `upto`, newest first.
 pub async fn newest(
     sql: &Sql<'_>,
     task: TaskId,
@@ -110,17 +111,18 @@ pub async fn seqs_of_keys(
 /// [`Chunk::weight`] in SQL. `octet_length` does not need to read the values.
 const WEIGHT: &str = "octet_length(body) + coalesce(octet_length(key), 0) + 128";
 
-/// A task's chunks up to `bytes_max`, but at least one. The task id is the first of `values`.
+/// Reads a task's chunks that match `condition` and fit into `bytes_max`. The first chunk is always
+/// included. The task id must be the first of `values`.
 async fn chunks(
     sql: &Sql<'_>,
     condition: &str,
     mut values: Vec<Value<'_>>,
     bytes_max: usize,
 ) -> Result<Vec<Chunk>, Failure> {
-    let wanted = format!("FROM chunks WHERE task = ?1 AND {condition}");
+    let selection = format!("FROM chunks WHERE task = ?1 AND {condition}");
     let query = match sql.dialect() {
         // SQLite reads rows lazily, so the query needs no byte limit.
-        Dialect::Sqlite => format!("SELECT {COLUMNS} {wanted}"),
+        Dialect::Sqlite => format!("SELECT {COLUMNS} {selection}"),
         Dialect::Postgres => {
             values.push(bytes_max.into());
             let order = if condition.contains("DESC") {
@@ -132,7 +134,7 @@ async fn chunks(
             format!(
                 "SELECT {COLUMNS} FROM (
                     SELECT {COLUMNS}, {WEIGHT} AS weight, sum({WEIGHT}) OVER (ORDER BY {order}) AS bytes
-                    FROM (SELECT {COLUMNS} {wanted}) x) y
+                    FROM (SELECT {COLUMNS} {selection}) x) y
                  WHERE bytes <= ?{} OR bytes = weight ORDER BY {order}",
                 values.len()
             )
@@ -149,7 +151,7 @@ async fn chunks(
     .await
 }
 
-/// The chunks with `after < seq <= upto`.
+/// Returns the chunks with `after < seq <= upto`.
 pub async fn read(
     sql: &Sql<'_>,
     task: TaskId,
@@ -168,7 +170,8 @@ pub async fn read(
     .await
 }
 
-/// The most chunks that a read of `bytes_max` returns: each weighs at least 128 bytes.
+/// Returns the maximum number of chunks that a read of `bytes_max` can return. Each chunk counts as
+/// at least 128 bytes.
 pub const fn most_within(bytes_max: usize) -> u64 {
     bytes_max as u64 / 128 + 1
 }

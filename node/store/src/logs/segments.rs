@@ -1,9 +1,9 @@
-//! Segments: runs of one stream's small chunks, each compressed into one row. The compression has a
-//! checksum.
+//! Reads and writes segments. A segment is a run of one stream's small chunks, compressed into one
+//! database row. The compression format includes a checksum.
 //!
-//! An index of their idempotency keys would be larger than the chunks. A segment instead has a
-//! short hash of each key, and its highest key, which rules it out unread for a producer whose keys
-//! count up.
+//! An index of the chunks' idempotency keys would be larger than the chunks themselves. Instead, a
+//! segment stores a short hash of each key, and its highest key. If a producer uses increasing
+//! keys, the highest key lets a lookup skip the segment without reading it.
 
 use std::collections::HashSet;
 
@@ -18,14 +18,17 @@ use super::codec::{self, Damaged, Unchecked};
 use crate::damage::Damage;
 use crate::sql::{Failure, Row, Sql, Value, values};
 
-/// Weights are those of [`Chunk::weight`]. Compressing a heavier chunk costs more than its row
-/// does.
+/// The largest chunk that is put into a segment, measured by [`Chunk::weight`]. Compressing a
+/// larger chunk costs more than storing it in its own row.
 const CHUNK_WEIGHT_MAX: usize = 2 * 1024;
+/// The maximum total weight of a segment's chunks.
 const WEIGHT_MAX: usize = 128 * 1024;
+/// A run with fewer chunks is stored as individual rows.
 const CHUNKS_MIN: usize = 8;
-/// An upper bound on a segment's chunks.
+/// An upper bound on the number of chunks in a segment.
 pub const CHUNKS_MAX: u64 = 32_768;
-/// A chunk with a key is packed up to this seq, which bounds the hashes that a lookup reads.
+/// A chunk with an idempotency key is put into a segment only up to this sequence number. This
+/// limits the number of hashes that a lookup has to read.
 pub const KEYED_SEQ_MAX: u64 = 32_768;
 const DEFLATE_LEVEL: u8 = 1;
 
@@ -36,7 +39,7 @@ pub fn hash(key: &str) -> KeyHash {
     std::array::from_fn(|at| digest[at])
 }
 
-/// A key in a form that sorts by length first, as numbers do.
+/// Encodes a key so that keys sort by length first, which puts decimal numbers in numeric order.
 fn sortable(key: &str) -> Vec<u8> {
     [
         &u16::try_from(key.len()).unwrap_or(u16::MAX).to_be_bytes(),
@@ -56,7 +59,7 @@ pub fn keys_of(chunks: &[Chunk]) -> impl Iterator<Item = &str> {
         .filter_map(|chunk| chunk.idempotency_key.as_deref())
 }
 
-/// Chunks of any number of streams, divided into segments and those that need a row each.
+/// Chunks of any number of streams, divided into segments and chunks that need their own row.
 #[derive(Default)]
 pub struct Packed<'a> {
     segments: Vec<(TaskId, &'a [Chunk])>,
@@ -64,8 +67,8 @@ pub struct Packed<'a> {
 }
 
 impl<'a> Packed<'a> {
-    /// Takes consecutive chunks. Returns the weight of those in segments, which
-    /// `streams.packed_bytes` adds up.
+    /// Adds consecutive chunks of one stream. Returns the weight of the chunks that went into
+    /// segments, which the caller adds to `streams.packed_bytes`.
     pub fn add(&mut self, task: TaskId, mut chunks: &'a [Chunk]) -> usize {
         let mut packed_bytes = 0;
         while !chunks.is_empty() {
@@ -101,7 +104,8 @@ impl<'a> Packed<'a> {
             .iter()
             .map(|(task, run)| encode(*task, run))
             .collect();
-        // Citus would commit a single row apart from the stream's own, instead of in two phases.
+        // Use the multi-row statement even for one row. Citus would otherwise commit that row
+        // separately from the stream's row, instead of using a two-phase commit.
         sql.each_of_list(insert, &rows).await.map(drop)
     }
 
@@ -111,7 +115,7 @@ impl<'a> Packed<'a> {
     }
 }
 
-/// The columns `highest_key` and `key_hashes`.
+/// Returns the values of the columns `highest_key` and `key_hashes`.
 pub fn key_columns(run: &[Chunk]) -> (Option<Vec<u8>>, Vec<u8>) {
     let highest_key = keys_of(run)
         .max_by_key(|key| (key.len(), *key))
@@ -141,7 +145,7 @@ pub struct Segment {
 }
 
 impl Segment {
-    /// Takes the columns `first_seq`, `last_seq` and `data`.
+    /// Decodes the columns `first_seq`, `last_seq` and `data`.
     pub fn read(row: &mut Row<'_>) -> Result<Self, Failure> {
         let first_seq = row.take()?;
         let last_seq = row.take()?;
@@ -163,8 +167,8 @@ fn decode(data: &[u8], first_seq: u64, last_seq: u64) -> Result<Vec<Chunk>, Dama
     }
 }
 
-/// The first packed chunks with `after < seq <= upto`, from as many segments as are sure to fit
-/// `bytes_max`, and one more.
+/// Returns the first chunks with `after < seq <= upto` that are stored in segments. It reads as
+/// many segments as are certain to fit into `bytes_max`, plus one.
 pub async fn read(
     sql: &Sql<'_>,
     task: TaskId,
@@ -172,35 +176,35 @@ pub async fn read(
     upto: u64,
     bytes_max: usize,
 ) -> Result<Vec<Chunk>, Failure> {
-    // The outer condition alone would have a stream's later segments read until the limit is
-    // reached.
+    // The subquery applies the limit first. Otherwise, the database would scan all of the stream's
+    // later segments in search of more matching rows.
     let query = "SELECT first_seq, last_seq, data FROM (SELECT first_seq, last_seq, data FROM stream_segments
         WHERE task = ?1 AND last_seq > ?2 ORDER BY last_seq LIMIT ?4) s WHERE first_seq <= ?3 ORDER BY last_seq";
-    let asked = values![task, after, upto, bytes_max / WEIGHT_MAX + 1];
+    let parameters = values![task, after, upto, bytes_max / WEIGHT_MAX + 1];
     let mut found = Vec::new();
     for Segment {
         first_seq,
         last_seq,
         chunks,
-    } in sql.many(query, &asked, Segment::read).await?
+    } in sql.many(query, &parameters, Segment::read).await?
     {
-        let wanted = first_seq.max(after + 1)..=last_seq.min(upto);
+        let requested_seqs = first_seq.max(after + 1)..=last_seq.min(upto);
         if let Ok(chunks) = chunks {
             found.extend(
                 chunks
                     .into_iter()
-                    .filter(|chunk| wanted.contains(&chunk.seq)),
+                    .filter(|chunk| requested_seqs.contains(&chunk.seq)),
             );
         } else {
             Damage::of("stream_segments", task).report();
-            found.extend(wanted.take(CHUNKS_MAX as usize).map(Chunk::lost));
+            found.extend(requested_seqs.take(CHUNKS_MAX as usize).map(Chunk::lost));
         }
     }
 
     Ok(found)
 }
 
-/// The seqs of the chunks that have one of these keys.
+/// Returns the key and sequence number of each chunk that has one of these idempotency keys.
 pub fn seqs_in(chunks: &[Chunk], keys: &[&str]) -> Vec<(SmolStr, u64)> {
     let keys: HashSet<&str> = keys.iter().copied().collect();
     let keyed = chunks
@@ -216,16 +220,16 @@ pub async fn seqs_of_keys(
     task: TaskId,
     keys: &[&str],
 ) -> Result<Vec<(SmolStr, u64)>, Failure> {
-    let Some(lowest) = keys.iter().min_by_key(|key| (key.len(), **key)) else {
+    let Some(lowest_key) = keys.iter().min_by_key(|key| (key.len(), **key)) else {
         return Ok(Vec::new());
     };
 
-    // A segment that begins before the last packed key may end a little after it.
+    // A segment that begins before `KEYED_SEQ_MAX` may end after it.
     let query = "SELECT first_seq, last_seq, key_hashes FROM stream_segments
         WHERE task = ?1 AND last_seq <= ?2 AND highest_key >= ?3";
-    let asked = values![task, KEYED_SEQ_MAX + CHUNKS_MAX, sortable(lowest)];
+    let parameters = values![task, KEYED_SEQ_MAX + CHUNKS_MAX, sortable(lowest_key)];
     let candidates: Vec<(u64, u64, Vec<u8>)> = sql
-        .many(query, &asked, |row| {
+        .many(query, &parameters, |row| {
             Ok((row.take()?, row.take()?, row.take()?))
         })
         .await?;
@@ -235,20 +239,20 @@ pub async fn seqs_of_keys(
         return Ok(found);
     }
 
-    let mut wanted: Vec<u32> = keys
+    let mut key_hashes: Vec<u32> = keys
         .iter()
         .map(|key| u32::from_le_bytes(hash(key)))
         .collect();
-    wanted.sort_unstable();
+    key_hashes.sort_unstable();
 
     for (first_seq, last_seq, hashes) in candidates {
-        // Hashes that are cut short rule nothing out.
+        // If the list of hashes is truncated, the segment has to be read.
         let (hashes, rest) = hashes.as_chunks();
-        if !rest.is_empty()
+        let may_contain_key = !rest.is_empty()
             || hashes
                 .iter()
-                .any(|hash| wanted.binary_search(&u32::from_le_bytes(*hash)).is_ok())
-        {
+                .any(|hash| key_hashes.binary_search(&u32::from_le_bytes(*hash)).is_ok());
+        if may_contain_key {
             found.extend(seqs_in(
                 &read(sql, task, first_seq.saturating_sub(1), last_seq, 0).await?,
                 keys,

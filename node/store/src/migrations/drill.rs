@@ -1,4 +1,5 @@
-//! The drill `next_release`, in which this process acts as a build with one more migration.
+//! Implements the test setting `drills.next_release`. It makes this process behave like a future
+//! release with one more migration, so that upgrades and rollbacks can be rehearsed.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -14,7 +15,7 @@ static STEP: Step = Step {
 };
 static IS_ON: AtomicBool = AtomicBool::new(false);
 
-/// Adds the drill's migration for every store that this process opens afterwards.
+/// Adds the test migration to every store that this process opens afterwards.
 pub fn act_as_next_release() {
     IS_ON.store(true, Ordering::Relaxed);
 }
@@ -23,8 +24,9 @@ pub(super) fn step() -> Option<&'static Step> {
     IS_ON.load(Ordering::Relaxed).then_some(&STEP)
 }
 
-/// Marks the store of a drill, and refuses one that an earlier release has marked. The drill's
-/// migration has used up a number there, so a real migration would be skipped.
+/// Marks the store if the test migration is enabled, and rejects a store that an earlier release
+/// has marked. The test migration has used up a version number in that store, so a real migration
+/// would be skipped.
 pub(super) async fn check_store(sql: &Sql<'_>) -> Result<(), Failure> {
     let schema = format!("{:04}", STORE.len()).into_bytes();
     if step().is_some() {

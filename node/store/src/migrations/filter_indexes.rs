@@ -1,6 +1,6 @@
-//! The indexes for listing dead letters, and tasks by capability and by end user. A store works
-//! without them, because building them would block a large one for seconds: PostgreSQL builds them
-//! in the background, and a large embedded store only on request.
+//! Creates the indexes for listing dead letters, and for listing tasks by capability or by end
+//! user. They are optional, because building them would block a large store for seconds. PostgreSQL
+//! builds them in the background, and a large embedded store builds them only on request.
 
 use crate::sql::{Dialect, Failure, Sql};
 
@@ -32,7 +32,7 @@ pub async fn exist(sql: &Sql<'_>) -> Result<bool, Failure> {
     Ok(true)
 }
 
-/// Blocks all writes of tasks meanwhile.
+/// Creates the indexes. All writes to tasks are blocked meanwhile.
 pub async fn create(sql: &Sql<'_>) -> Result<(), Failure> {
     for (name, columns) in INDEXES {
         sql.batch(&format!("CREATE INDEX IF NOT EXISTS {name} ON {columns}"))
@@ -41,7 +41,7 @@ pub async fn create(sql: &Sql<'_>) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Returns whether the indexes exist.
+/// Creates the indexes if the store has few tasks. Returns whether the indexes exist.
 pub async fn create_if_quick(sql: &Sql<'_>) -> Result<bool, Failure> {
     if !sql
         .exists("SELECT 1 FROM tasks LIMIT 1 OFFSET 100000", &[])
@@ -52,10 +52,11 @@ pub async fn create_if_quick(sql: &Sql<'_>) -> Result<bool, Failure> {
     exist(sql).await
 }
 
-/// For a PostgreSQL session without timeouts. Does nothing while another session builds them.
+/// Creates the indexes without blocking writes. This needs a PostgreSQL session without timeouts,
+/// and does nothing while another session is building the indexes.
 pub async fn create_concurrently(sql: &Sql<'_>) -> Result<(), Failure> {
-    // The key is `index` in ASCII. Waiting for this lock would keep the other session's build from
-    // ending.
+    // The key is `index` in ASCII. This must not wait for the lock, because a waiting statement
+    // would prevent the other session's concurrent build from finishing.
     if !sql
         .exists("SELECT 1 WHERE pg_try_advisory_lock(452823836024)", &[])
         .await?

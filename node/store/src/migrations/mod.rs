@@ -1,13 +1,13 @@
-//! Migrations: forward only, one numbered list for both databases, each step in its own
-//! transaction.
+//! Migrates the database schema. Migrations only go forward, and each runs in its own transaction.
+//! One numbered list covers both SQLite and PostgreSQL.
 //!
-//! Columns have the same name in both. Text and documents from agents are `TEXT` in SQLite and
-//! `bytea` in PostgreSQL, whose text cannot hold U+0000. Ids are `BLOB` and `uuid`; numbers and
-//! times are `INTEGER` and `bigint`.
+//! Columns have the same names in both databases. Text and documents from agents are `TEXT` in
+//! SQLite and `bytea` in PostgreSQL, whose text type cannot contain U+0000. Ids are `BLOB` and
+//! `uuid`. Numbers and times are `INTEGER` and `bigint`.
 //!
-//! In PostgreSQL the nodes share a migration lock. A step waits only briefly for a table and is
-//! then retried, because every other query on that table queues behind it, and a backup may hold
-//! the table for hours.
+//! In PostgreSQL, an advisory lock lets only one node migrate at a time. A migration waits only
+//! briefly for a table lock and is then retried. All other queries on that table queue behind the
+//! migration, and a backup may lock the table for hours.
 
 pub mod drill;
 pub mod filter_indexes;
@@ -24,7 +24,8 @@ use crate::sql::pages::whole;
 use crate::sql::sqlite::{Embedded, sql_error};
 use crate::sql::{Dialect, Failure, Sql, ready, values};
 
-/// The SQL of one migration for each database; `None` where it does not apply.
+/// The SQL of one migration for each database. It is `None` if the migration does not apply to that
+/// database.
 pub struct Step {
     sqlite: Option<&'static str>,
     postgres: Option<&'static str>,
@@ -133,16 +134,16 @@ const FIGURES: &[Step] = &[step!("figures_01", sqlite), step!("figures_02", sqli
 
 /// Key of the advisory lock held while migrating: `muster` in ASCII.
 const LOCK: i64 = 0x6d_75_73_74_65_72;
-/// This wait exceeds the one second (`deadlock_timeout`) after which PostgreSQL cancels a
-/// conflicting autovacuum.
+/// The default lock timeout of a migration. It exceeds the one second (`deadlock_timeout`) after
+/// which PostgreSQL cancels a conflicting autovacuum.
 const LOCK_TIMEOUT: &str = "SET LOCAL lock_timeout = '1500ms'";
 /// How long a migration waits for a table while other queries queue behind it.
 const SHORT_LOCK_TIMEOUT: &str = "SET LOCAL lock_timeout = '250ms'";
-/// The migrations up to this PostgreSQL version keep the longer wait, because they lock many busy
+/// The migrations up to this PostgreSQL version use the longer timeout, because they lock many busy
 /// tables at once.
 const LAST_BLOCKING_VERSION: usize = 47;
-/// No timeout for a migration, or for waiting on another node's: one that timed out would restart
-/// forever.
+/// Begins a transaction without timeouts. A migration that timed out, or that timed out waiting for
+/// another node's migration, would restart forever.
 const BEGIN_PATIENTLY: &str = "BEGIN; SET LOCAL statement_timeout = 0; SET LOCAL lock_timeout = 0;
     SELECT set_config('transaction_timeout', '0', true) WHERE current_setting('transaction_timeout', true) IS NOT NULL";
 /// Delay before a migration is retried after a lock timeout, so that the queries it blocked can
@@ -153,18 +154,19 @@ fn steps() -> impl Iterator<Item = &'static Step> {
     STORE.iter().chain(drill::step())
 }
 
-/// The SQL of the store's steps that apply to a dialect.
+/// Returns the SQL of the migrations that apply to a dialect.
 fn store_texts(dialect: Dialect) -> Vec<&'static str> {
     steps().filter_map(|step| step.text(dialect)).collect()
 }
 
-/// The version of a database that has had all its migrations.
+/// Returns the version of a fully migrated database.
 #[must_use]
 pub fn newest(dialect: Dialect) -> usize {
     store_texts(dialect).len()
 }
 
-/// How often `phrase` occurs in a database's migrations, for checks at compile time.
+/// Counts how often `phrase` occurs in a database's migrations. This is used for checks at compile
+/// time.
 pub(crate) const fn occurrences(dialect: Dialect, phrase: &str) -> usize {
     let mut count = 0;
     let mut steps = STORE;
@@ -199,7 +201,7 @@ const fn occurrences_in(mut text: &[u8], phrase: &[u8]) -> usize {
 /// Brings a store to the newest version.
 ///
 /// # Errors
-/// The database needs a newer release, or cannot be written.
+/// Fails if the database needs a newer release, or cannot be written.
 pub async fn migrate(sql: &Sql<'_>) -> Result<(), Failure> {
     run(sql, &store_texts(sql.dialect())).await
 }
@@ -207,9 +209,9 @@ pub async fn migrate(sql: &Sql<'_>) -> Result<(), Failure> {
 /// Like [`migrate`], but within the caller's PostgreSQL transaction. It writes nothing to a store
 /// that is up to date.
 pub async fn migrate_uncommitted(sql: &Sql<'_>) -> Result<(), Failure> {
-    let texts = store_texts(Dialect::Postgres);
+    let migrations = store_texts(Dialect::Postgres);
     let current = check_copyable(sql).await?;
-    for text in &texts[current..] {
+    for text in &migrations[current..] {
         sql.batch(text).await?;
     }
     Ok(())
@@ -220,8 +222,8 @@ pub fn sqlite(database: &Embedded) -> StoreResult<()> {
     ready(migrate(&Sql::Sqlite(database)))
 }
 
-/// Runs an embedded database's migrations with [`skip_table_checks`], for a node whose clients are
-/// waiting.
+/// Runs an embedded database's migrations with [`skip_table_checks`], so that the node starts
+/// quickly.
 pub fn without_table_checks(
     database: &mut Embedded,
     apply: fn(&Embedded) -> StoreResult<()>,
@@ -239,8 +241,8 @@ pub fn without_table_checks(
 }
 
 /// After adding a column to a STRICT table, SQLite checks all its rows, which takes over a second
-/// for each million. A migration's columns are valid for every existing row, so that check is
-/// skipped.
+/// for each million rows. The columns that migrations add are valid for every existing row, so this
+/// authorizer skips the check.
 fn skip_table_checks(context: AuthContext<'_>) -> Authorization {
     match context.action {
         AuthAction::Pragma {
@@ -254,12 +256,13 @@ fn skip_table_checks(context: AuthContext<'_>) -> Authorization {
 /// [`migrate`] for the embedded analytics database.
 pub fn figures(database: &Embedded) -> StoreResult<()> {
     let sql = Sql::Sqlite(database);
-    let texts: Vec<_> = FIGURES.iter().filter_map(|step| step.sqlite).collect();
-    // The main database's record decides whether this release may run on a newer schema.
-    if ready(stored_version(&sql))? > texts.len() {
+    let migrations: Vec<_> = FIGURES.iter().filter_map(|step| step.sqlite).collect();
+    // A newer schema is not an error here, because the main database determines whether this
+    // release may run.
+    if ready(stored_version(&sql))? > migrations.len() {
         return Ok(());
     }
-    ready(run(&sql, &texts))
+    ready(run(&sql, &migrations))
 }
 
 /// Fails if the database is not an embedded store, or needs a newer release.
@@ -267,10 +270,10 @@ pub fn check(connection: &Connection) -> StoreResult<()> {
     let version: usize = connection
         .pragma_query_value(None, "user_version", |row| row.get(0))
         .map_err(sql_error)?;
-    let agents =
+    let tables_query =
         "SELECT count(*) FROM sqlite_schema WHERE type = 'table' AND name IN ('agents', 'meta')";
     let tables: i64 = connection
-        .query_row(agents, [], |row| row.get(0))
+        .query_row(tables_query, [], |row| row.get(0))
         .map_err(sql_error)?;
     if version == 0 || tables < 2 {
         return Err(StoreError::Unavailable(
@@ -305,12 +308,15 @@ pub async fn check_copyable(sql: &Sql<'_>) -> Result<usize, Failure> {
 }
 
 /// Applies all pending migrations.
-async fn run(sql: &Sql<'_>, texts: &[&'static str]) -> Result<(), Failure> {
+async fn run(sql: &Sql<'_>, migrations: &[&'static str]) -> Result<(), Failure> {
     let mut is_waiting = false;
     let mut is_first = true;
     loop {
-        match run_next(sql, texts, is_first, is_waiting).await {
-            Ok(true) => (is_waiting, is_first) = (false, false),
+        match run_next(sql, migrations, is_first, is_waiting).await {
+            Ok(true) => {
+                is_waiting = false;
+                is_first = false;
+            }
             Ok(false) => return Ok(()),
             Err(failure) if failure.is_lock_conflict() => {
                 if !is_waiting {
@@ -326,15 +332,15 @@ async fn run(sql: &Sql<'_>, texts: &[&'static str]) -> Result<(), Failure> {
     }
 }
 
-/// Applies the next pending migration, if any.
+/// Applies the next pending migration. Returns whether there was one.
 async fn run_next(
     sql: &Sql<'_>,
-    texts: &[&'static str],
+    migrations: &[&'static str],
     is_first: bool,
     is_retry: bool,
 ) -> Result<bool, Failure> {
     let (begin, afterwards) = match sql.dialect() {
-        // A step may replace a table that others refer to.
+        // Foreign keys are off because a migration may replace a table that other tables refer to.
         Dialect::Sqlite => (
             "PRAGMA foreign_keys = OFF; BEGIN IMMEDIATE",
             "; PRAGMA foreign_keys = ON",
@@ -343,7 +349,7 @@ async fn run_next(
     };
     sql.batch(begin).await?;
 
-    let migrated = run_locked(sql, texts, is_first, is_retry).await;
+    let migrated = run_locked(sql, migrations, is_first, is_retry).await;
     let end = if migrated.is_ok() {
         "COMMIT"
     } else {
@@ -359,22 +365,22 @@ async fn run_next(
 
 async fn run_locked(
     sql: &Sql<'_>,
-    texts: &[&'static str],
+    migrations: &[&'static str],
     is_first: bool,
     is_retry: bool,
 ) -> Result<Option<usize>, Failure> {
     let current = version(sql).await?;
-    if current > texts.len() {
+    if current > migrations.len() {
         rollback::check(sql).await?;
     }
 
-    let Some(text) = texts.get(current) else {
+    let Some(text) = migrations.get(current) else {
         return Ok(None);
     };
 
     // One check covers all pending migrations.
     if is_first && sql.dialect() == Dialect::Postgres {
-        check_names(sql, texts, current).await?;
+        check_names(sql, migrations, current).await?;
     }
 
     if sql.dialect() == Dialect::Postgres && current >= LAST_BLOCKING_VERSION {
@@ -385,26 +391,27 @@ async fn run_locked(
     }
 
     sql.batch(text).await?;
-    let reached = current + 1;
+    let new_version = current + 1;
     match sql.dialect() {
         Dialect::Sqlite => {
-            sql.batch(&format!("PRAGMA user_version = {reached}"))
+            sql.batch(&format!("PRAGMA user_version = {new_version}"))
                 .await?
         }
         Dialect::Postgres => {
             sql.execute(
                 "INSERT INTO muster_schema (version) VALUES (?1)",
-                &values![whole(reached)],
+                &values![whole(new_version)],
             )
             .await?;
         }
     }
 
-    Ok(Some(reached))
+    Ok(Some(new_version))
 }
 
 /// Locks the tables that a migration changes, in a mode that conflicts with a vacuum but not with
-/// reads or writes. It can therefore wait until PostgreSQL cancels an autovacuum.
+/// reads or writes. This lock can therefore wait until PostgreSQL cancels an autovacuum, without
+/// blocking other queries.
 async fn interrupt_autovacuum(sql: &Sql<'_>, text: &str) -> Result<(), Failure> {
     let words: Vec<&str> = text.split_whitespace().collect();
     let named: Vec<&str> = words
@@ -431,8 +438,8 @@ async fn interrupt_autovacuum(sql: &Sql<'_>, text: &str) -> Result<(), Failure> 
     .await
 }
 
-/// The tables, sequences and indexes that these migrations create.
-fn relations(texts: &[&'static str]) -> BTreeSet<&'static str> {
+/// Returns the names of the tables, sequences and indexes that these migrations create.
+fn relations(migrations: &[&'static str]) -> BTreeSet<&'static str> {
     let name = |line: &'static str| {
         let rest = [
             "CREATE TABLE ",
@@ -445,14 +452,15 @@ fn relations(texts: &[&'static str]) -> BTreeSet<&'static str> {
         rest.split([' ', ';', '(']).next()
     };
 
-    texts
+    migrations
         .iter()
         .flat_map(|text| text.lines())
         .filter_map(name)
         .collect()
 }
 
-/// The names of all that a node has in its PostgreSQL schema, separated by commas.
+/// Returns the names of all of Muster's tables, sequences and indexes in PostgreSQL, separated by
+/// commas.
 #[must_use]
 pub fn postgres_relations() -> String {
     relations(&store_texts(Dialect::Postgres))
@@ -462,21 +470,26 @@ pub fn postgres_relations() -> String {
         .join(",")
 }
 
-/// Fails if the PostgreSQL schema cannot be migrated from version `current`. Returns whether it
-/// needs to be.
+/// Returns whether the PostgreSQL schema needs to be migrated from version `current`. Fails if it
+/// cannot be migrated.
 pub async fn check_postgres(sql: &Sql<'_>, current: usize) -> Result<bool, Failure> {
-    let texts = store_texts(Dialect::Postgres);
-    if current > texts.len() {
+    let migrations = store_texts(Dialect::Postgres);
+    if current > migrations.len() {
         return rollback::check(sql).await.map(|_| false);
     }
-    check_names(sql, &texts, current)
+    check_names(sql, &migrations, current)
         .await
-        .map(|()| current < texts.len())
+        .map(|()| current < migrations.len())
 }
 
-/// Fails if the schema has something of another's under a name that a pending migration needs.
-async fn check_names(sql: &Sql<'_>, texts: &[&'static str], current: usize) -> Result<(), Failure> {
-    let (applied, pending) = texts.split_at(current);
+/// Fails if the schema contains another application's object with a name that a pending migration
+/// needs.
+async fn check_names(
+    sql: &Sql<'_>,
+    migrations: &[&'static str],
+    current: usize,
+) -> Result<(), Failure> {
+    let (applied, pending) = migrations.split_at(current);
     let needed: Vec<_> = relations(pending)
         .difference(&relations(applied))
         .copied()
@@ -503,7 +516,7 @@ async fn check_names(sql: &Sql<'_>, texts: &[&'static str], current: usize) -> R
     Err(StoreError::Unavailable(problem).into())
 }
 
-/// Begins a PostgreSQL transaction beside which no other node changes the schema.
+/// Begins a PostgreSQL transaction, during which no other node can change the schema.
 pub async fn begin_locked(sql: &Sql<'_>) -> Result<(), Failure> {
     sql.batch(BEGIN_PATIENTLY).await?;
     sql.lock("SELECT pg_advisory_xact_lock(?1)", &values![LOCK])
@@ -533,7 +546,7 @@ async fn version(sql: &Sql<'_>) -> Result<usize, Failure> {
     stored_version(sql).await
 }
 
-/// The number of migrations that were applied to the database.
+/// Returns the number of migrations that have been applied to the database.
 pub async fn stored_version(sql: &Sql<'_>) -> Result<usize, Failure> {
     let query = match sql.dialect() {
         Dialect::Sqlite => "PRAGMA user_version",
@@ -605,7 +618,7 @@ pub(crate) mod tests {
         released(Dialect::Sqlite, 30, "work_groups_by_use");
         released(Dialect::Postgres, 28, "work_groups_by_use");
 
-        // `tables::outcomes` names this one.
+        // `tables::agents::outcomes` names this one.
         released(Dialect::Postgres, 32, "CREATE TABLE pending_outcomes");
         released(
             Dialect::Postgres,

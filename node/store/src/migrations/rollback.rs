@@ -1,8 +1,8 @@
 //! Records the oldest release that can run on a store.
 //!
-//! Migrations only add, so an older release can run on a newer schema until a feature writes data
-//! that it would misread. Such features stay off until the operator finalizes the upgrade, which
-//! raises the record.
+//! Migrations only add tables and columns, so an older release can run on a newer schema until a
+//! feature writes data that the older release would misread. Such features stay off until the
+//! operator finalizes the upgrade, which records the new release as the oldest allowed one.
 //!
 //! The record is a row of `meta`, such as `0058 0.1.0`: the number of the release's last migration
 //! file, and its version. The number is the same for both databases, so it survives a copy. It is
@@ -28,7 +28,8 @@ fn own_record() -> Vec<u8> {
     format!("{:04} {RELEASE}", own_schema()).into_bytes()
 }
 
-/// The number of the migration file that brings PostgreSQL to this format.
+/// Returns the number of the migration file that brings PostgreSQL to this format. A format counts
+/// only the migrations that apply to PostgreSQL.
 fn schema_of(format: usize) -> usize {
     let mut numbered = (1_usize..)
         .zip(STORE)
@@ -38,7 +39,7 @@ fn schema_of(format: usize) -> usize {
         .map_or(STORE.len() + 1, |(number, _)| number)
 }
 
-/// Returns the record's schema number, or fails unless the record allows this program to run.
+/// Returns the record's schema number. Fails unless the record allows this program to run.
 pub(super) fn check_record(record: Option<&[u8]>) -> StoreResult<usize> {
     let text = String::from_utf8_lossy(record.unwrap_or_default());
     let (schema, release) = text.split_once(' ').unwrap_or_default();
@@ -64,8 +65,8 @@ pub(super) async fn check(sql: &Sql<'_>) -> Result<usize, Failure> {
 /// Checks that a node may run on a migrated store, and returns whether the upgrade to this release
 /// is finalized.
 ///
-/// A store without a record is new, or comes from a release that refuses newer schemas. There is
-/// nothing to go back to, so it is finalized at once.
+/// A store without a record is either new, or comes from a release that rejects newer schemas. No
+/// rollback is possible in either case, so the upgrade is finalized immediately.
 pub async fn admit_node(sql: &Sql<'_>) -> Result<bool, Failure> {
     drill::check_store(sql).await?;
     sql.execute(
@@ -85,14 +86,15 @@ pub async fn admit_node(sql: &Sql<'_>) -> Result<bool, Failure> {
     Ok(is_finalized)
 }
 
-/// Whether a release from before this PostgreSQL format may still start.
+/// Returns whether a rollback to a release from before this PostgreSQL format is still possible.
 pub async fn is_possible_before(sql: &Sql<'_>, format: usize) -> Result<bool, Failure> {
     let query = format!("{READ_RECORD} AND value < ?1");
     let schema = format!("{:04}", schema_of(format)).into_bytes();
     sql.exists(&query, &[schema.into()]).await
 }
 
-/// Extends a PostgreSQL condition so that it is also true while [`is_possible_before`] is.
+/// Extends an SQL condition for PostgreSQL, so that it is also true whenever [`is_possible_before`]
+/// is.
 pub fn or_possible_before(condition: String, format: usize) -> String {
     match schema_of(format) {
         ..=FIRST_RECORDED => condition,
@@ -107,10 +109,12 @@ pub async fn finalize(sql: &Sql<'_>) -> Result<(), Failure> {
             upgrading the nodes. Then run this command with the `muster` binary that the nodes use";
         return Err(StoreError::Unavailable(problem.into()).into());
     }
-    let raise = format!(
+    let update_record = format!(
         "{INSERT_RECORD} DO UPDATE SET value = excluded.value WHERE meta.value < excluded.value"
     );
-    sql.execute(&raise, &[own_record().into()]).await.map(drop)
+    sql.execute(&update_record, &[own_record().into()])
+        .await
+        .map(drop)
 }
 
 #[cfg(test)]

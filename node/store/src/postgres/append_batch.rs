@@ -1,4 +1,9 @@
-//! What one commit of appends stores and who waits for it, and its two ways into the database.
+//! A batch of stream appends that are committed together, with the callers that wait for them.
+//!
+//! A batch is written in one of two ways. The fast way adds one row to this node's journal, a
+//! temporary table for new chunks, and works for streams that are *attached* to that journal. The
+//! other way locks the streams' rows and writes to the permanent tables. It also *compacts* the
+//! streams, which moves their earlier chunks out of the journal.
 
 use std::collections::{HashMap, HashSet};
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -22,20 +27,21 @@ pub(super) type Streams = HashSet<TaskId, RandomState>;
 pub(super) struct Batch {
     appends: Vec<Append>,
     answers: Vec<AppendReply>,
+    /// Callers that wait until all of a stream's appends in this batch are done.
     barriers: Vec<(TaskId, AppendReply)>,
-    /// The streams to lock. A stream without an append is only compacted.
+    /// The streams in this batch. A stream that has no append is only compacted.
     pub streams: Streams,
 }
 
 impl Batch {
-    pub fn add(&mut self, append: Append, answer: AppendReply) {
+    pub fn add(&mut self, append: Append, reply: AppendReply) {
         self.streams.insert(append.task);
         self.appends.push(append);
-        self.answers.push(answer);
+        self.answers.push(reply);
     }
 
-    /// Keeps a barrier until its stream is done. The barrier of a stream outside the batch is
-    /// passed at once.
+    /// Replies once the stream's appends in this batch are done, or immediately if the stream is
+    /// not in the batch.
     pub fn add_barrier(&mut self, task: TaskId, reply: AppendReply) {
         if self.streams.contains(&task) {
             self.barriers.push((task, reply));
@@ -44,7 +50,9 @@ impl Batch {
         }
     }
 
-    /// Writes appends that are staged. Returns those that a fence has refused.
+    /// Writes the appends to the journal. They must already be staged in the writer's cache.
+    /// Returns the appends that were rejected because another transaction has fenced their stream
+    /// off.
     pub async fn write_to_journal(self, writer: &JournalWriter) -> Self {
         let rows = writer.tails.lock().rows(self.streams.iter().copied());
         let mut outcomes =
@@ -53,10 +61,10 @@ impl Batch {
             let written = writer.write(&mut row).await;
             if let Err(error) = &written {
                 tracing::error!(%error, appends = row.tasks.len(), "store transaction failed");
-                // Only the database knows whether these tails have grown.
-                row.tasks
-                    .iter()
-                    .for_each(|task| writer.tails.lock().forget(*task));
+                // The row may or may not have been committed, so the cached chunks are unreliable.
+                for task in &row.tasks {
+                    writer.tails.lock().forget(*task);
+                }
             }
             outcomes.extend(row.tasks.into_iter().map(|task| (task, written.clone())));
         }
@@ -69,7 +77,8 @@ impl Batch {
         inline::scope(|| self.answer(results, Streams::default()))
     }
 
-    /// Compacts and appends under the locks of the streams' rows. Returns what was skipped.
+    /// Locks the streams' rows, and then compacts and appends. Returns the part of the batch that
+    /// was skipped because of other transactions' locks.
     pub async fn write_locked(
         self,
         writer: &JournalWriter,
@@ -107,23 +116,26 @@ impl Batch {
         };
 
         let mut tails = writer.tails.lock();
-        self.streams
-            .difference(&skipped)
-            .for_each(|task| tails.forget(*task));
-        attached.into_iter().for_each(|tail| tails.attach(tail));
+        for task in self.streams.difference(&skipped) {
+            tails.forget(*task);
+        }
+        for tail in attached {
+            tails.attach(tail);
+        }
         drop(tails);
+
         inline::scope(|| self.answer(results, skipped))
     }
 
-    fn request(&self, known: &Tails, locked: Locks, begin_tasks: BeginTasks) -> Request<'_> {
+    fn request(&self, cache: &Tails, locked: Locks, begin_tasks: BeginTasks) -> Request<'_> {
         let tails: HashMap<_, _> = self
             .streams
             .iter()
-            .filter_map(|task| Some((*task, known.committed_tail(*task)?)))
+            .filter_map(|task| Some((*task, cache.committed_tail(*task)?)))
             .collect();
 
-        // Detaching takes a commit, so attach only the streams that are likely to go on with
-        // tokens.
+        // Detaching a stream from the journal costs a commit, so attach only the streams that are
+        // likely to receive more small chunks.
         let mut to_attach: Streams = tails
             .iter()
             .filter(|(_, (_, chunks))| !chunks.is_empty())
@@ -138,14 +150,15 @@ impl Batch {
             }
         }
 
-        self.barriers
-            .iter()
-            .for_each(|(task, _)| _ = to_attach.remove(task));
+        for (task, _) in &self.barriers {
+            to_attach.remove(task);
+        }
+
         Request {
             streams: &self.streams,
             appends: &self.appends,
             tails,
-            journal: known.current(),
+            journal: cache.current(),
             to_attach,
             locked,
             begin_tasks,
@@ -154,43 +167,43 @@ impl Batch {
 
     /// Sends the replies, and returns the part of the batch that has no result yet.
     fn answer(self, results: Results, skipped: Streams) -> Self {
-        let mut rest = Self {
+        let mut remaining = Self {
             streams: skipped,
             ..Self::default()
         };
 
-        for ((append, answer), result) in self.appends.into_iter().zip(self.answers).zip(results) {
+        for ((append, reply), result) in self.appends.into_iter().zip(self.answers).zip(results) {
             let Some(result) = result else {
-                rest.add(append, answer);
+                remaining.add(append, reply);
                 continue;
             };
             // A panicking callback must not affect the other callbacks.
-            if catch_unwind(AssertUnwindSafe(|| answer.send(result))).is_err() {
+            if catch_unwind(AssertUnwindSafe(|| reply.send(result))).is_err() {
                 tracing::error!(
                     "internal error: a callback panicked after a write of stream chunks"
                 );
             }
         }
 
-        self.barriers
-            .into_iter()
-            .for_each(|(task, reply)| rest.add_barrier(task, reply));
-        rest
+        for (task, reply) in self.barriers {
+            remaining.add_barrier(task, reply);
+        }
+        remaining
     }
 }
 
-/// Attaching reads all of a stream's keys. So the longer a stream is, the fewer of its chunks may
-/// cause that.
+/// Returns whether this append should attach its stream to the journal. Attaching reads all of the
+/// stream's idempotency keys, so a longer stream is attached less often.
 fn is_time_to_attach(append: &Append) -> bool {
     const KEYS_READ_PER_CHUNK: u64 = 128;
     let Some(first) = append.chunks.first().filter(|first| first.seq > 1) else {
         return false;
     };
 
-    let interval = first
-        .idempotency_key
-        .as_ref()
-        .map_or(1, |_| (first.seq / KEYS_READ_PER_CHUNK).next_power_of_two());
+    let interval = match first.idempotency_key {
+        Some(_) => (first.seq / KEYS_READ_PER_CHUNK).next_power_of_two(),
+        None => 1,
+    };
     append
         .chunks
         .iter()

@@ -1,4 +1,5 @@
-//! Decides which appends of a batch their streams accept.
+//! Decides which of a batch's chunk appends are accepted. An append must come from the stream's
+//! current owner, continue the stream without a gap, and use new idempotency keys.
 
 use std::collections::{HashMap, HashSet};
 
@@ -10,9 +11,9 @@ use crate::append::head::Head;
 
 pub(super) struct AppendPlan {
     pub results: Vec<StoreResult<()>>,
-    /// Indexes of the appends that start their task.
+    /// The indexes of the accepted appends that also start their task.
     pub begun: Vec<usize>,
-    /// The new last seq of each stream that grows.
+    /// The new last sequence number of each stream that grows.
     ends: HashMap<TaskId, u64>,
 }
 
@@ -20,63 +21,66 @@ impl AppendPlan {
     pub fn of(
         appends: &[Append],
         heads: &HashMap<TaskId, Head>,
-        taken: &HashSet<(TaskId, String)>,
-        wrong: &HashMap<TaskId, TaskStatus>,
+        stored_keys: &HashSet<(TaskId, String)>,
+        unstartable_tasks: &HashMap<TaskId, TaskStatus>,
     ) -> Self {
-        let mut verdict = Self {
+        let mut plan = Self {
             results: Vec::new(),
             begun: Vec::new(),
             ends: HashMap::new(),
         };
-        let mut keys: HashSet<(TaskId, &str)> = HashSet::new();
-        for (place, append) in appends.iter().enumerate() {
-            let result = match (heads.get(&append.task), wrong.get(&append.task)) {
+        let mut keys_in_batch: HashSet<(TaskId, &str)> = HashSet::new();
+        for (index, append) in appends.iter().enumerate() {
+            let result = match (heads.get(&append.task), unstartable_tasks.get(&append.task)) {
                 _ if append.chunks.is_empty() => Ok(()),
                 (Some(_), Some(status)) if append.begins_task => {
                     Err(StoreError::WrongStatus(*status))
                 }
-                (Some(head), _) => verdict.admit(place, append, head, taken, &mut keys),
+                (Some(head), _) => plan.admit(index, append, head, stored_keys, &mut keys_in_batch),
                 (None, _) => Err(StoreError::Fenced),
             };
-            verdict.results.push(result);
+            plan.results.push(result);
         }
 
-        verdict
+        plan
     }
 
     fn admit<'a>(
         &mut self,
-        place: usize,
+        index: usize,
         append: &'a Append,
         head: &Head,
-        taken: &HashSet<(TaskId, String)>,
-        keys: &mut HashSet<(TaskId, &'a str)>,
+        stored_keys: &HashSet<(TaskId, String)>,
+        keys_in_batch: &mut HashSet<(TaskId, &'a str)>,
     ) -> StoreResult<()> {
         let last_seq = self
             .ends
             .get(&append.task)
             .copied()
             .unwrap_or(head.last_seq);
-        // A claim is stored before any write under it, so any other epoch is invalid.
+        // A node stores its new epoch when it takes ownership, before it writes any chunk. Any
+        // other epoch is therefore invalid.
         if append.epoch != head.epoch || !(Head { last_seq, ..*head }).admits(append) {
             return Err(StoreError::Fenced);
         }
-        let mut own = HashSet::new();
+
+        let mut keys_in_append = HashSet::new();
         for key in append
             .chunks
             .iter()
             .filter_map(|chunk| chunk.idempotency_key.as_deref())
         {
-            let known = keys.contains(&(append.task, key))
-                || taken.contains(&(append.task, key.to_owned()));
+            let is_duplicate = keys_in_batch.contains(&(append.task, key))
+                || stored_keys.contains(&(append.task, key.to_owned()));
             // Another writer used the key, so this writer has lost ownership.
-            if known || !own.insert((append.task, key)) {
+            if is_duplicate || !keys_in_append.insert((append.task, key)) {
                 return Err(StoreError::Fenced);
             }
         }
-        keys.extend(own);
+        keys_in_batch.extend(keys_in_append);
+
         if append.begins_task {
-            self.begun.push(place);
+            self.begun.push(index);
         }
 
         self.ends

@@ -1,6 +1,11 @@
-//! The transaction that appends to many streams under their locks: it reads their heads, decides,
-//! and writes with one statement. That makes two round trips, and more when it starts a task or
-//! attaches a stream that has rows.
+//! The transaction that appends chunks to many streams while their rows are locked. It reads where
+//! each stream ends, decides which appends to accept, and writes them with one statement. This
+//! takes two round trips, or more if it starts a task or has to read a stream's idempotency keys.
+//!
+//! A stream may be *attached* to a journal, a staging table for new chunks. Its chunks there are
+//! its *tail*. This transaction also moves the tails to permanent storage, which consists of
+//! compressed *segments* and individual rows, and it attaches streams to this node's current
+//! journal.
 
 use std::collections::{HashMap, HashSet};
 
@@ -22,18 +27,19 @@ use crate::sql::locks::Locks;
 use crate::sql::pages::whole;
 use crate::sql::{Failure, Row, Sql, Value};
 
-/// The result of each append; `None` if it has none yet.
+/// The result of each append, or `None` if the append was skipped.
 pub(super) type Results = Vec<Option<StoreResult<()>>>;
 
 pub(super) struct Request<'a> {
     pub streams: &'a Streams,
     pub appends: &'a [Append],
-    /// The tails that this node has in memory. Each counts only if its stream is still attached in
-    /// the same way.
+    /// The tails that this node has cached. A cached tail is valid only if its attachment still
+    /// matches the stream's row.
     pub tails: HashMap<TaskId, (Attachment, Vec<Chunk>)>,
-    /// This node's current journal. There is none while an older node runs.
+    /// This node's current journal. There is none while a node of an older release is running.
     pub journal: Option<i64>,
     pub to_attach: Streams,
+    /// Whether to wait for streams that another transaction has locked, or to skip them.
     pub locked: Locks,
     pub begin_tasks: BeginTasks,
 }
@@ -46,12 +52,12 @@ pub(super) struct Outcome {
 
 /// A locked stream.
 struct Stream {
-    /// The head as the stream's row has it.
+    /// The end of the stream according to its row.
     head: Head,
     has_segments: bool,
     journal: Option<i64>,
     is_changed: bool,
-    /// What follows the head: the tail, and then the accepted appends.
+    /// The chunks after `head`: first the tail, and then the accepted appends.
     chunks: Vec<Chunk>,
 }
 
@@ -63,32 +69,34 @@ impl Stream {
 
 type LockedStreams = HashMap<TaskId, Stream>;
 
-/// A rejected append does not affect the others.
+/// Runs the transaction's statements. A rejected append does not affect the others.
 pub(super) async fn append_all(sql: &Sql<'_>, request: &Request<'_>) -> Result<Outcome, Failure> {
     let appends = request.appends;
-    // Pipelined. Reading keys before the lock is held is safe, because the previous owner's writes
-    // were all committed by the time of the claim. The claims have to be read under the lock.
+    // These three queries are pipelined. Reading the keys before the lock is acquired is safe,
+    // because all writes of the stream's previous owner were committed when this node took over.
+    // The workers' claims on the tasks must be read under the lock.
     sql.prepare(lock_query(request.locked)).await?;
-    let (mut streams, mut taken, too_late) = try_join3(
+    let (mut streams, mut used_keys, with_ended_claims) = try_join3(
         lock(sql, request),
         keys_in_rows(sql, appends),
         checkpoints::too_late(sql, appends),
     )
     .await?;
 
-    too_late.iter().for_each(|task| {
-        _ = streams
-            .entry(*task)
-            .and_modify(|stream| stream.head.closed = true)
-    });
+    for task in &with_ended_claims {
+        if let Some(stream) = streams.get_mut(task) {
+            stream.head.closed = true;
+        }
+    }
     read_tails(sql, request, &mut streams).await?;
 
-    // Appends to streams with pending keys fail at once: waiting would take the connections of all
-    // other streams.
+    // An append fails immediately if its stream's keys are in a segment that is not visible yet.
+    // Waiting for the segment would occupy connections that all other streams need.
     let pending = Box::pin(with_pending_keys(sql, request, &streams)).await?;
     streams.retain(|task, _| !pending.contains(task));
-    taken.extend(packed_keys(sql, appends, &streams).await?);
-    let mut results = decide(sql, request, &streams, &taken).await?;
+
+    used_keys.extend(packed_keys(sql, appends, &streams).await?);
+    let mut results = decide(sql, request, &streams, &used_keys).await?;
     let mut accepted = Vec::new();
     for (append, result) in appends.iter().zip(&mut results) {
         if pending.contains(&append.task) {
@@ -127,8 +135,9 @@ pub(super) async fn append_all(sql: &Sql<'_>, request: &Request<'_>) -> Result<O
     })
 }
 
-/// All nodes lock in this order, to avoid deadlocks. An append that starts its task also changes
-/// the task's row.
+/// Returns the query that locks the streams. All nodes lock in the same order to avoid deadlocks.
+/// An append that starts its task also changes the task's row, so it is skipped if that row is
+/// locked.
 const fn lock_query(locked: Locks) -> &'static str {
     match locked {
         Locks::Wait => {
@@ -182,14 +191,15 @@ async fn lock(sql: &Sql<'_>, request: &Request<'_>) -> Result<LockedStreams, Fai
         .collect())
 }
 
-/// Gives the attached streams their tails, except those that have another owner by now.
+/// Loads the tails of the attached streams, from the cache or from the database. Streams that
+/// another node has taken over are left out.
 async fn read_tails(
     sql: &Sql<'_>,
     request: &Request<'_>,
     streams: &mut LockedStreams,
 ) -> Result<(), Failure> {
     let mut tails = Vec::new();
-    let mut forgotten = Vec::new();
+    let mut uncached = Vec::new();
     for (&task, stream) in &*streams {
         let Some(journal) = stream.journal else {
             continue;
@@ -203,7 +213,7 @@ async fn read_tails(
         if let Some((_, tail)) = request
             .tails
             .get(&task)
-            .filter(|(known, _)| *known == attachment)
+            .filter(|(cached, _)| *cached == attachment)
         {
             tails.push((task, tail.clone()));
         } else if request
@@ -211,13 +221,13 @@ async fn read_tails(
             .iter()
             .any(|append| append.task == task && append.epoch == stream.head.epoch)
         {
-            forgotten.push(attachment);
+            uncached.push(attachment);
         }
     }
 
-    journals::require_fenced(sql, &forgotten).await?;
-    let stored = journals::tails(sql, &forgotten).await?;
-    tails.extend(forgotten.iter().map(|stream| stream.task).zip(stored));
+    journals::require_fenced(sql, &uncached).await?;
+    let stored = journals::tails(sql, &uncached).await?;
+    tails.extend(uncached.iter().map(|stream| stream.task).zip(stored));
     for (task, tail) in tails {
         if let Some(stream) = streams.get_mut(&task) {
             stream.chunks = tail;
@@ -228,7 +238,8 @@ async fn read_tails(
     Ok(())
 }
 
-/// The streams whose keys are needed, and may be in a pending segment.
+/// Returns the streams whose idempotency keys are needed, but may be in a pending segment. On
+/// Citus, a segment can be committed some time before it becomes visible.
 async fn with_pending_keys(
     sql: &Sql<'_>,
     request: &Request<'_>,
@@ -250,21 +261,22 @@ async fn with_pending_keys(
     pending::find(sql, tasks, KEYED_SEQ_MAX).await
 }
 
-/// The keys of these appends that rows already use.
+/// Returns the idempotency keys of these appends that already exist in the table `chunks`.
 async fn keys_in_rows(
     sql: &Sql<'_>,
     appends: &[Append],
 ) -> Result<HashSet<(TaskId, String)>, Failure> {
-    let mut of = Vec::new();
+    let mut key_tasks = Vec::new();
     let mut keys = Vec::new();
 
-    // A first chunk is accepted only by a stream that has none, and so no keys.
+    // Appends that start at sequence number 1 need no check, because only an empty stream accepts
+    // them.
     for append in appends
         .iter()
         .filter(|append| append.chunks.first().is_some_and(|first| first.seq > 1))
     {
         for key in segments::keys_of(&append.chunks) {
-            of.push(append.task);
+            key_tasks.push(append.task);
             keys.push(key);
         }
     }
@@ -273,32 +285,32 @@ async fn keys_in_rows(
         return Ok(HashSet::new());
     }
 
-    // The limit forces one lookup for each key; a join may walk the whole index.
-    let taken = "SELECT x.task, x.key FROM unnest(?1::uuid[], ?2::text[]) x (task, key),
+    // The limit forces one lookup for each key. A plain join might scan the entire index.
+    let query = "SELECT x.task, x.key FROM unnest(?1::uuid[], ?2::text[]) x (task, key),
         LATERAL (SELECT FROM chunks WHERE chunks.task = x.task AND chunks.key = x.key LIMIT 1) found";
-    let asked = [Value::ids(of), Value::Texts(keys)];
+    let parameters = [Value::ids(key_tasks), Value::Texts(keys)];
     let found = sql
-        .many(taken, &asked, |row| Ok((row.take()?, row.take()?)))
+        .many(query, &parameters, |row| Ok((row.take()?, row.take()?)))
         .await?;
     Ok(found.into_iter().collect())
 }
 
-/// The keys of these appends that segments and tails already use.
+/// Returns the idempotency keys of these appends that already exist in segments or tails.
 async fn packed_keys(
     sql: &Sql<'_>,
     appends: &[Append],
     streams: &LockedStreams,
 ) -> Result<Vec<(TaskId, String)>, Failure> {
-    let mut wanted: HashMap<TaskId, Vec<&str>> = HashMap::new();
-    appends.iter().for_each(|append| {
-        wanted
+    let mut keys_by_task: HashMap<TaskId, Vec<&str>> = HashMap::new();
+    for append in appends {
+        keys_by_task
             .entry(append.task)
             .or_default()
-            .extend(segments::keys_of(&append.chunks))
-    });
+            .extend(segments::keys_of(&append.chunks));
+    }
 
     let mut lookups = Vec::new();
-    for (task, keys) in wanted {
+    for (task, keys) in keys_by_task {
         let Some(stream) = streams
             .get(&task)
             .filter(|stream| stream.has_segments || !stream.chunks.is_empty())
@@ -321,12 +333,12 @@ async fn packed_keys(
     Ok(sql.pipelined(lookups).await?.concat())
 }
 
-/// Judges each append, and starts the tasks that begin with one.
+/// Decides which appends to accept, and starts the tasks that begin with an accepted append.
 async fn decide(
     sql: &Sql<'_>,
     request: &Request<'_>,
     streams: &LockedStreams,
-    taken: &HashSet<(TaskId, String)>,
+    used_keys: &HashSet<(TaskId, String)>,
 ) -> Result<Vec<StoreResult<()>>, Failure> {
     let appends = request.appends;
     let heads: HashMap<TaskId, Head> = streams
@@ -342,22 +354,22 @@ async fn decide(
         })
         .collect();
 
-    let mut plan = AppendPlan::of(appends, &heads, taken, &HashMap::new());
+    let mut plan = AppendPlan::of(appends, &heads, used_keys, &HashMap::new());
     if !plan.begun.is_empty() {
-        let asked: Vec<_> = plan
+        let tasks_to_start: Vec<_> = plan
             .begun
             .iter()
-            .map(|place| (appends[*place].task, appends[*place].now))
+            .map(|index| (appends[*index].task, appends[*index].now))
             .collect();
-        let wrong = (request.begin_tasks)(sql, &asked).await?;
-        if !wrong.is_empty() {
-            plan = AppendPlan::of(appends, &heads, taken, &wrong);
+        let unstartable_tasks = (request.begin_tasks)(sql, &tasks_to_start).await?;
+        if !unstartable_tasks.is_empty() {
+            plan = AppendPlan::of(appends, &heads, used_keys, &unstartable_tasks);
         }
     }
     Ok(plan.results)
 }
 
-/// What the node keeps in memory of the streams that it attaches.
+/// Builds the cache entries for the streams that are being attached to the journal.
 async fn new_tails(
     sql: &Sql<'_>,
     request: &Request<'_>,
@@ -376,13 +388,17 @@ async fn new_tails(
     let mut with_segments = Vec::new();
 
     for (task, stream) in &attached {
-        let new: KeyHashes = segments::keys_of(&stream.chunks)
+        let new_hashes: KeyHashes = segments::keys_of(&stream.chunks)
             .map(segments::hash)
             .collect();
-        if !new.is_empty() && stream.last_seq() < KEYED_SEQ_MAX {
-            hashes.insert(**task, new);
-            with_rows.extend((stream.head.last_seq > 0).then_some(**task));
-            with_segments.extend(stream.has_segments.then_some(**task));
+        if !new_hashes.is_empty() && stream.last_seq() < KEYED_SEQ_MAX {
+            hashes.insert(**task, new_hashes);
+            if stream.head.last_seq > 0 {
+                with_rows.push(**task);
+            }
+            if stream.has_segments {
+                with_segments.push(**task);
+            }
         }
     }
 
@@ -433,7 +449,7 @@ async fn write(
     let mut packed = Packed::default();
     let mut packed_bytes = Vec::new();
     for (task, stream) in streams {
-        // Any journal proves that all nodes can read segments.
+        // A journal exists only if all nodes are new enough to read segments.
         if request.journal.or(stream.journal).is_some() {
             packed_bytes.push(whole(packed.add(*task, &stream.chunks)));
         } else {
@@ -445,7 +461,7 @@ async fn write(
     }
 
     packed.insert_segments(sql).await?;
-    // `= ANY` lets the planner use the key, however small it believes the table to be.
+    // `= ANY` makes the planner use the primary key, even if it believes that the table is small.
     let sql = "WITH added AS (INSERT INTO chunks (task, seq, key, body, checksum)
             SELECT * FROM unnest($1::uuid[], $2::bigint[], $3::text[], $4::bytea[], $10::bigint[])),
         firsts AS (UPDATE tasks SET has_chunks = true WHERE id = ANY($5) AND NOT has_chunks)

@@ -1,12 +1,16 @@
-//! Commits the chunks of all streams.
+//! Commits the new chunks of all streams to PostgreSQL, using group commit.
 //!
-//! A commit costs both sides far more than a chunk does, so it takes everything that waits, and the
-//! next begins when it has ended. If it takes longer than [`LINGER`], the next begins beside it,
-//! with the streams that it does not have.
+//! A commit costs far more than a chunk does, so each commit takes all waiting appends, and the
+//! next one begins when it has finished. If a commit takes longer than [`LINGER`], the next one
+//! runs concurrently with the streams that are not in a running commit.
 //!
-//! The tokens of attached streams go to the journal. All other appends lock their streams' rows,
-//! and so does a compaction. Streams whose rows are locked already, as by a paused node, are
-//! skipped and wait in a transaction of their own.
+//! The small chunks of *attached* streams go to this node's journal, a staging table that needs
+//! only one row for each commit. The journal is replaced periodically, which is called rotation.
+//! Compaction then moves the old journal's chunks to permanent storage.
+//!
+//! All other appends lock their streams' rows, and so does compaction. A stream whose row is
+//! already locked, for example by a paused node, is skipped and then waits in a separate
+//! transaction.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -32,12 +36,12 @@ use crate::append::{self, AppendReply, BeginTasks};
 use crate::sql::locks::Locks;
 use crate::sql::postgres::pool::Pool;
 
-/// A journal that lives longer makes better segments, but reading a tail searches all the journal's
-/// rows.
+/// How often the journal is replaced. A longer interval gives larger runs of chunks to compress,
+/// but reading a stream's newest chunks has to search all rows of the journal.
 const ROTATE_EVERY: Duration = Duration::from_secs(10);
 const LOCK_AGAIN: Duration = Duration::from_millis(50);
 
-/// The most transactions of appends at once, each on its own connection.
+/// The maximum number of concurrent append transactions, each on its own connection.
 pub const APPENDERS: usize = 4;
 /// Bytes per transaction, measured by [`Append::weight`]; a single append may exceed it.
 const BATCH_BYTES_MAX: usize = 8 * 1024 * 1024;
@@ -45,7 +49,8 @@ const BATCH_BYTES_MAX: usize = 8 * 1024 * 1024;
 /// An entry in the queue.
 enum Waiting {
     Append(Append, AppendReply),
-    /// A barrier: signalled when the task's earlier entries are done, and its stream is detached.
+    /// A barrier, which is signalled when the task's earlier appends are done and its stream is
+    /// detached from the journal.
     Settled(TaskId, AppendReply),
 }
 
@@ -106,7 +111,8 @@ impl Appends {
             .await;
     }
 
-    /// Waits for all appends already queued for the task. Fails if the store is closed.
+    /// Waits until all appends that are already queued for the task are done, and detaches its
+    /// stream from the journal. Fails if the store is closed.
     pub async fn settle(&self, task: TaskId) -> StoreResult<()> {
         let (reply, settled) = Reply::channel();
         self.queue
@@ -115,8 +121,8 @@ impl Appends {
         settled.await
     }
 
-    /// Compacts the streams among `tasks` that this node has attached. A transaction that ends them
-    /// then needs no fence.
+    /// Compacts and detaches the streams among `tasks` that are attached to this node's journal. A
+    /// transaction can then end those streams without first having to block the journal's writer.
     pub async fn detach(&self, mut tasks: Vec<TaskId>) -> StoreResult<()> {
         tasks.retain(|task| self.writer.tails.lock().is_attached(*task));
         try_join_all(tasks.into_iter().map(|task| self.settle(task)))
@@ -124,7 +130,7 @@ impl Appends {
             .map(drop)
     }
 
-    /// Whether this node knows without a read that the stream has none of these keys.
+    /// Returns whether the cache proves that the stream has none of these idempotency keys.
     pub fn lacks_keys(&self, task: TaskId, keys: &[SmolStr]) -> bool {
         self.writer.tails.lock().lacks_keys(task, keys)
     }
@@ -145,9 +151,11 @@ impl Appends {
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Commit {
+    /// A write to the journal, which locks no streams.
     Journal,
     /// A commit that also compacts streams out of an earlier journal.
     Rotation,
+    /// A commit that locks its streams' rows.
     Locked(Locks),
     /// A commit that pauses, and then tries again to lock the streams that were skipped.
     Later,
@@ -158,10 +166,10 @@ struct Dispatcher {
     appenders: usize,
     begin_tasks: BeginTasks,
     batches: Batches<Waiting>,
-    /// The running commits. Each returns the part of its batch that it left undone.
+    /// The running commits. Each returns the part of its batch that it did not write.
     running: JoinSet<Batch>,
-    /// The streams of each running commit. A stream is in one at a time, which keeps its chunks in
-    /// order.
+    /// The kind and streams of each running commit. A stream is in only one commit at a time, which
+    /// keeps its chunks in order.
     busy: HashMap<tokio::task::Id, (Commit, Streams)>,
 }
 
@@ -182,14 +190,14 @@ impl Dispatcher {
             }
 
             let entries = self.next_entries().await;
-            let due = self.advance_rotation();
-            let commit = if due.is_empty() {
+            let streams_to_compact = self.advance_rotation();
+            let commit = if streams_to_compact.is_empty() {
                 Commit::Locked(Locks::Skip)
             } else {
                 Commit::Rotation
             };
 
-            let (journaled, locked) = self.divide(entries, due);
+            let (journaled, locked) = self.divide(entries, streams_to_compact);
             self.begin(journaled, Commit::Journal);
             self.begin(locked, commit);
             self.pause().await;
@@ -200,8 +208,8 @@ impl Dispatcher {
         self.busy.values().any(|(running, _)| *running == commit)
     }
 
-    /// Commits that wait for a lock may take only half of the connections, so that other streams go
-    /// on.
+    /// Chooses how to retry streams that were skipped because they are locked. At most half of the
+    /// connections may wait for locks, so that other streams can still be written.
     fn commit_for_locked(&self) -> Commit {
         let waiting = self
             .busy
@@ -215,19 +223,20 @@ impl Dispatcher {
         }
     }
 
-    /// Takes the waiting entries of streams that are in no commit. A second write to the journal
-    /// would only wait for its fence.
+    /// Takes the queued entries whose streams are not in a running commit. Attached streams also
+    /// stay queued during a journal write, because a second write would only wait for the lock on
+    /// the journal's row.
     async fn next_entries(&mut self) -> Vec<Waiting> {
         let is_journal_busy = self.is_running(Commit::Journal);
-        let may_join = |waiting: &Waiting| {
-            is_free(&self.busy, waiting.task())
-                && !(is_journal_busy && self.writer.tails.lock().is_attached(waiting.task()))
+        let may_join = |entry: &Waiting| {
+            is_free(&self.busy, entry.task())
+                && !(is_journal_busy && self.writer.tails.lock().is_attached(entry.task()))
         };
         self.batches.next(may_join).await
     }
 
-    /// Retires the earlier journals that are empty, and returns the next streams to compact out of
-    /// the others.
+    /// Deletes the earlier journals that are empty, and returns the next streams to compact out of
+    /// the remaining ones.
     fn advance_rotation(&self) -> Vec<TaskId> {
         let mut tails = self.writer.tails.lock();
         if !tails.is_rotating() || self.is_running(Commit::Rotation) {
@@ -237,7 +246,7 @@ impl Dispatcher {
         for journal in tails.take_emptied() {
             let pool = self.writer.pool.clone();
             runtime::spawn(async move {
-                // The store's upkeep deletes a journal that is left.
+                // If this fails, the store's periodic cleanup deletes the journal later.
                 static FAILURES: FailureLog = FailureLog::new("deleting journals");
                 FAILURES.note(journal_writer::retire(&pool, journal).await);
             });
@@ -246,12 +255,12 @@ impl Dispatcher {
         tails.due(|task| is_free(&self.busy, task))
     }
 
-    /// Divides entries into those for the journal and the others. All of one stream go the same
-    /// way.
-    fn divide(&self, entries: Vec<Waiting>, due: Vec<TaskId>) -> (Batch, Batch) {
+    /// Divides entries into a batch for the journal and a batch that locks its streams. All entries
+    /// of one stream go into the same batch.
+    fn divide(&self, entries: Vec<Waiting>, streams_to_compact: Vec<TaskId>) -> (Batch, Batch) {
         let mut journaled = Batch::default();
         let mut locked = Batch::default();
-        locked.streams.extend(due);
+        locked.streams.extend(streams_to_compact);
         let mut tails = self.writer.tails.lock();
         for entry in &entries {
             let needs_lock = match entry {
@@ -260,17 +269,19 @@ impl Dispatcher {
                 }
                 Waiting::Settled(task, _) => tails.is_attached(*task),
             };
-            locked.streams.extend(needs_lock.then(|| entry.task()));
+            if needs_lock {
+                locked.streams.insert(entry.task());
+            }
         }
 
         drop(tails);
         for entry in entries {
             match entry {
                 Waiting::Settled(task, reply) => locked.add_barrier(task, reply),
-                Waiting::Append(append, answer) if locked.streams.contains(&append.task) => {
-                    locked.add(append, answer)
+                Waiting::Append(append, reply) if locked.streams.contains(&append.task) => {
+                    locked.add(append, reply)
                 }
-                Waiting::Append(append, answer) => journaled.add(append, answer),
+                Waiting::Append(append, reply) => journaled.add(append, reply),
             }
         }
 
@@ -300,17 +311,17 @@ impl Dispatcher {
         self.busy.insert(running.id(), (commit, streams));
     }
 
-    /// Waits until no commit runs, or another may begin beside those that do.
+    /// Waits until no commit is running, or until another commit may start concurrently.
     async fn pause(&mut self) {
         let linger = tokio::time::sleep(LINGER);
         tokio::pin!(linger);
         loop {
-            let has_connection = self
+            let connections_in_use = self
                 .busy
                 .values()
                 .filter(|(commit, _)| *commit != Commit::Later)
-                .count()
-                < self.appenders;
+                .count();
+            let has_connection = connections_in_use < self.appenders;
 
             tokio::select! {
                 biased;
@@ -318,11 +329,19 @@ impl Dispatcher {
                     None => return,
                     Some(Ok((id, undone))) => {
                         let was_refused = matches!(self.busy.remove(&id), Some((Commit::Journal, _)));
-                        self.begin(undone, if was_refused { Commit::Locked(Locks::Skip) } else { self.commit_for_locked() });
+                        let retry = if was_refused {
+                            Commit::Locked(Locks::Skip)
+                        } else {
+                            self.commit_for_locked()
+                        };
+                        self.begin(undone, retry);
                     }
                     Some(Err(crashed)) => {
-                        let streams = self.busy.remove(&crashed.id()).into_iter().flat_map(|(_, streams)| streams);
-                        streams.for_each(|task| self.writer.tails.lock().forget(task));
+                        if let Some((_, streams)) = self.busy.remove(&crashed.id()) {
+                            for task in streams {
+                                self.writer.tails.lock().forget(task);
+                            }
+                        }
                     }
                 },
                 () = &mut linger, if has_connection => return,

@@ -1,5 +1,8 @@
-//! Clock skew between nodes: each records its offset from the database's clock, and with it the
-//! newest format of the store that it knows.
+//! Measures the clock skew between nodes, and detects nodes of older releases.
+//!
+//! Each node records its offset from the database's clock in the table `clocks`, together with the
+//! newest store *format* that it supports. A format is the number of PostgreSQL migrations that a
+//! release has.
 
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::cluster::clocks::Clocks;
@@ -14,9 +17,9 @@ use crate::sql::postgres::tickets::first_writer_of;
 
 const IS_ACTIVE: &str = "at > clock_timestamp() - interval '1 minute'";
 
-/// A condition: whether a node that does not know this format is active, or may return in a
-/// rollback. A format counts PostgreSQL's migrations only, so it is lower than the number in the
-/// name of its file.
+/// Returns an SQL condition that is true if a node without support for this format is active, or
+/// could return in a rollback. Formats count only PostgreSQL's migrations, so a format is lower
+/// than the number in its migration's file name.
 pub fn any_node_before(format: usize) -> String {
     or_possible_before(any_clock_before(format), format)
 }
@@ -25,13 +28,13 @@ fn any_clock_before(format: usize) -> String {
     format!("EXISTS (SELECT FROM clocks WHERE format < {format} AND {IS_ACTIVE})")
 }
 
-/// Like [`any_node_before`], for formats from 38 on. It also finds the nodes that record no clock,
-/// since every node writes twice a minute.
+/// Like [`any_node_before`], for formats from 38 on. This also finds nodes that do not record their
+/// clock, because every node adds a row to `writes` at least twice a minute.
 pub fn any_writer_before(format: usize) -> String {
     or_possible_before(any_active_writer_before(format), format)
 }
 
-/// Like [`any_writer_before`], whether or not a rollback is possible.
+/// Like [`any_writer_before`], but ignores the possibility of a rollback.
 pub(super) fn any_active_writer_before(format: usize) -> String {
     let has_written = format!(
         "SELECT FROM writes WHERE writer < {} AND {IS_ACTIVE}",
@@ -40,9 +43,9 @@ pub(super) fn any_active_writer_before(format: usize) -> String {
     format!("({} OR EXISTS ({has_written}))", any_clock_before(format))
 }
 
-/// Like [`any_writer_before`], and also true for a day after such a node has fallen silent, which
-/// is how long both tables keep their rows. Use it if a node that returns from a pause or an outage
-/// would otherwise compute wrong results.
+/// Like [`any_writer_before`], but stays true for a day after such a node was last active, which is
+/// how long both tables retain their rows. Use this if a node that returns from a pause or an
+/// outage would otherwise compute wrong results.
 pub fn any_recent_writer_before(format: usize) -> String {
     let is_recorded = format!(
         "(EXISTS (SELECT FROM clocks WHERE format < {format}) OR EXISTS (SELECT FROM writes WHERE writer < {}))",
@@ -51,7 +54,7 @@ pub fn any_recent_writer_before(format: usize) -> String {
     or_possible_before(is_recorded, format)
 }
 
-/// A condition: whether an active node does not support the feature.
+/// Returns an SQL condition that is true if an active node does not support the feature.
 pub fn any_node_without(feature: Feature) -> String {
     let format = first_format_with(feature);
     if feature == Feature::Waits {
@@ -77,30 +80,33 @@ pub const fn first_format_with(feature: Feature) -> usize {
 
 /// Measures how far the node's clock is ahead of the database's, and the uncertainty, in
 /// milliseconds.
-pub async fn read(c: &Connection, clock: fn() -> Timestamp) -> Result<(i64, i64), Failure> {
-    let asked = clock();
-    let row = c
+pub async fn read(
+    connection: &Connection,
+    clock: fn() -> Timestamp,
+) -> Result<(i64, i64), Failure> {
+    let sent_at = clock();
+    let row = connection
         .one(
             "SELECT (extract(epoch FROM clock_timestamp()) * 1000)::bigint",
             &[],
         )
         .await?;
 
-    let half_ms = clock().ms_since(asked) / 2;
+    let half_round_trip_ms = clock().ms_since(sent_at) / 2;
     Ok((
-        asked.unix_ms() + half_ms - row.try_get::<_, i64>(0)?,
-        half_ms,
+        sent_at.unix_ms() + half_round_trip_ms - row.try_get::<_, i64>(0)?,
+        half_round_trip_ms,
     ))
 }
 
-/// Records this node's offset and returns those of recently active nodes.
+/// Records this node's clock offset, and returns the offsets of all recently active nodes.
 pub async fn share(
-    c: &Connection,
+    connection: &Connection,
     node: &str,
     ahead_ms: i64,
     uncertain_ms: i64,
 ) -> Result<Clocks, Failure> {
-    c.execute(
+    connection.execute(
         "INSERT INTO clocks (node, ahead_ms, at, format) VALUES ($1, $2, clock_timestamp(), $3)
          ON CONFLICT (node) DO UPDATE SET ahead_ms = excluded.ahead_ms, at = excluded.at, format = excluded.format",
         &[&node, &ahead_ms, &whole(migrations::newest(Dialect::Postgres))],
@@ -108,7 +114,7 @@ pub async fn share(
     .await?;
 
     let sql = format!("SELECT ahead_ms FROM clocks WHERE {IS_ACTIVE}");
-    let rows = c.query(&sql, &[]).await?;
+    let rows = connection.query(&sql, &[]).await?;
     let all_ahead_ms = rows
         .iter()
         .map(|row| row.try_get(0))

@@ -1,8 +1,9 @@
-//! Keeps a lock that somebody holds for long, such as a psql session or a frozen node, from
-//! stopping other work.
+//! Prevents a long-lived row lock, for example from a psql session or a frozen node, from blocking
+//! unrelated work.
 //!
-//! A shared transaction waits only briefly for a lock. If that is not enough, it runs again and
-//! skips what is locked. So do the next ones for some seconds, or each would wait as long again.
+//! A *shared* transaction, which changes many tasks at once, waits only briefly for a lock. After a
+//! lock timeout, it runs again and skips the locked rows. The following transactions also skip
+//! locked rows for some seconds, because each would otherwise wait just as long.
 
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
@@ -16,10 +17,11 @@ use crate::sql::locks::Locks;
 use crate::sql::postgres::pool::Pool;
 use crate::sql::{Output, Sql, Statements};
 
-/// The wait for a lock is this fraction of the statement timeout, which an operator raises for a
-/// slow database.
+/// The lock timeout is the statement timeout divided by this number. It therefore grows when an
+/// operator raises the statement timeout for a slow database.
 const WAITS_PER_TIMEOUT: u32 = 20;
-/// The transactions that may wait for locks at once on the connections of the shared ones.
+/// The maximum number of single-purpose transactions that may wait for locks at the same time,
+/// because they use the same connections as the shared transactions.
 const SEPARATE_MAX: usize = 3;
 
 pub struct Contention {
@@ -35,8 +37,8 @@ pub async fn write(
     lock_wait: Option<Duration>,
     statements: &Statements,
 ) -> StoreResult<Output> {
-    pool.write_within(lock_wait, |c| async move {
-        statements.run(&Sql::Postgres(&c)).await
+    pool.write_within(lock_wait, |connection| async move {
+        statements.run(&Sql::Postgres(&connection)).await
     })
     .await
 }
@@ -56,8 +58,8 @@ impl Contention {
     pub fn begin_skipping(&self, now: Timestamp) {
         let until_ms = now.unix_ms() + self.skip_for_ms;
         match self.locks(now) {
-            // `now` is when the caller began, so a transaction that has waited for long must not
-            // shorten the period.
+            // `now` is the time at which the caller began. A caller that has waited for a long time
+            // must not shorten the period.
             Locks::Skip => _ = self.skip_until_ms.fetch_max(until_ms, Ordering::Relaxed),
             Locks::Wait => self.skip_until_ms.store(until_ms, Ordering::Relaxed),
         }
@@ -65,7 +67,7 @@ impl Contention {
 
     fn locks(&self, now: Timestamp) -> Locks {
         let left_ms = self.skip_until_ms.load(Ordering::Relaxed) - now.unix_ms();
-        // The upper bound is for a clock that was set back.
+        // The upper bound handles a clock that was set back.
         if (1..=4 * self.skip_for_ms).contains(&left_ms) {
             Locks::Skip
         } else {
@@ -73,26 +75,28 @@ impl Contention {
         }
     }
 
-    /// Runs a transaction that serves many tasks, and can leave some of them out.
+    /// Runs a transaction that changes many tasks, and that can leave out the tasks whose rows are
+    /// locked.
     pub async fn write_shared(
         &self,
         pool: &Pool,
         now: Timestamp,
         statements: &(dyn Fn(Locks) -> Statements + Sync),
     ) -> StoreResult<Output> {
-        // A transaction that skips also waits for the shared rows that were locked only a moment
-        // ago.
+        // The lock timeout also applies in skipping mode, because the transaction still waits for
+        // shared rows, such as counters, that were locked only a moment ago.
         match write(pool, Some(self.lock_wait), &statements(self.locks(now))).await {
             Err(StoreError::Locked) => self.begin_skipping(now),
             result => return result,
         }
-        // It can still meet a lock that it cannot skip, such as that of a table.
+
+        // The retry may have to wait for a lock that cannot be skipped, such as a table lock.
         write(pool, None, &statements(Locks::Skip)).await
     }
 
-    /// Runs a transaction that needs all its locks, and fails with `Locked` where a shared one
-    /// would skip. It gives up its connection and its locks between short waits, so that the
-    /// transactions behind it go on.
+    /// Runs a transaction that needs all its locks. It fails with `Locked` where a shared
+    /// transaction would skip a row, and is then retried. Between attempts, it releases its
+    /// connection and its locks, so that other transactions can proceed.
     pub async fn write_in_turns(
         &self,
         pool: &Pool,
@@ -100,7 +104,7 @@ impl Contention {
         now: Timestamp,
         statements: &(dyn Fn(Locks) -> Statements + Sync),
     ) -> StoreResult<Output> {
-        let trying = async {
+        let retry_loop = async {
             loop {
                 let permit = self.separate.acquire().await;
                 let locks = self.locks(now);
@@ -114,15 +118,15 @@ impl Contention {
             }
         };
 
-        let late = |_| {
+        let timeout_error = |_| {
             Err(StoreError::Unavailable(
                 "a database call timed out. Either a lock was held for too long, or the database is not \
                  responding"
                     .into(),
             ))
         };
-        tokio::time::timeout(self.call_timeout, trying)
+        tokio::time::timeout(self.call_timeout, retry_loop)
             .await
-            .unwrap_or_else(late)
+            .unwrap_or_else(timeout_error)
     }
 }

@@ -1,4 +1,5 @@
-//! One connection without timeouts, for the commands that move or read whole tables.
+//! Opens a single PostgreSQL connection without timeouts, for the commands that copy or read entire
+//! tables.
 
 use std::time::Duration;
 
@@ -12,8 +13,9 @@ use crate::sql::postgres::probe::probe;
 use crate::sql::postgres::session::Plans;
 use crate::sql::{Failure, Sql};
 
-/// A table takes as long as it takes, and each side of a copy is idle while the other works. Older
-/// versions of PostgreSQL lack the last two settings, so `SET` would fail there.
+/// Disables all timeouts. A large table can take arbitrarily long, and each side of a copy is idle
+/// while the other works. The last two settings are changed through `pg_settings`, because `SET`
+/// would fail on older PostgreSQL versions that lack them.
 pub(super) const NO_TIMEOUTS: &str = "SET statement_timeout = 0; SET lock_timeout = 0; SET idle_in_transaction_session_timeout = 0; SET jit = off; \
     SELECT set_config(name, '0', false) FROM pg_settings WHERE name IN ('transaction_timeout', 'idle_session_timeout')";
 

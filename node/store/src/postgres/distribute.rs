@@ -1,5 +1,5 @@
-//! Spreads the streams' journals and segments over the workers of Citus. All other tables stay on
-//! the coordinator.
+//! Distributes the tables that store most stream chunks across the worker servers of Citus,
+//! PostgreSQL's sharding extension. All other tables stay on the coordinator.
 
 use muster_actors::ports::store::{StoreError, StoreResult};
 
@@ -7,17 +7,18 @@ use super::{Settings, direct, migrate};
 use crate::migrations;
 use crate::sql::{Failure, Sql, values};
 
-/// Each table, its shard column, and the table whose shards it must lie beside.
+/// Each table, its shard column, and the table with which it is colocated.
 const TABLES: [(&str, &str, &str); 3] = [
     ("stream_journals", "journal", "none"),
     ("stream_journal_rows", "journal", "stream_journals"),
     ("stream_segments", "task", "none"),
 ];
 
-/// Returns the number of workers. Tables that are distributed already stay as they are.
+/// Distributes the tables, and returns the number of Citus workers. Tables that are already
+/// distributed are left unchanged.
 ///
 /// # Errors
-/// The database has no Citus or no worker, or cannot be migrated.
+/// Fails if the database has no Citus extension or no worker, or cannot be migrated.
 pub async fn distribute(settings: &Settings<'_>) -> StoreResult<u64> {
     let run = async |sql: Sql<'_>, schema: Option<&str>| {
         let workers = count_workers(&sql).await?;
@@ -26,12 +27,13 @@ pub async fn distribute(settings: &Settings<'_>) -> StoreResult<u64> {
         sql.batch("SET LOCAL citus.multi_shard_modify_mode = sequential")
             .await?;
 
-        for (table, column, beside) in TABLES {
-            let is_done = "SELECT 1 FROM pg_dist_partition WHERE logicalrelid = to_regclass(?1) AND partmethod = 'h'";
-            if !sql.exists(is_done, &values![table]).await? {
-                // No erasure would reach the copy that stays on the coordinator.
+        for (table, column, colocate_with) in TABLES {
+            let is_distributed_query = "SELECT 1 FROM pg_dist_partition WHERE logicalrelid = to_regclass(?1) AND partmethod = 'h'";
+            if !sql.exists(is_distributed_query, &values![table]).await? {
+                // Truncate the copy that stays on the coordinator, because later erasures would not
+                // reach it.
                 sql.batch(&format!(
-                    "SELECT create_distributed_table('{table}', '{column}', colocate_with => '{beside}');
+                    "SELECT create_distributed_table('{table}', '{column}', colocate_with => '{colocate_with}');
                     SELECT truncate_local_data_after_distributing_table('{table}')"
                 ))
                 .await?;
@@ -44,12 +46,12 @@ pub async fn distribute(settings: &Settings<'_>) -> StoreResult<u64> {
 }
 
 async fn count_workers(sql: &Sql<'_>) -> Result<u64, Failure> {
-    let refused = |problem: &str| Err(StoreError::Unavailable(problem.into()).into());
+    let unavailable = |problem: &str| Err(StoreError::Unavailable(problem.into()).into());
     if !sql
         .exists("SELECT 1 FROM pg_extension WHERE extname = 'citus'", &[])
         .await?
     {
-        return refused(
+        return unavailable(
             "the database has no Citus extension. Run `CREATE EXTENSION citus` in this database on the \
              Citus coordinator and on each Citus worker",
         );
@@ -59,7 +61,7 @@ async fn count_workers(sql: &Sql<'_>) -> Result<u64, Failure> {
         .count("SELECT count(*) FROM citus_get_active_worker_nodes()", &[])
         .await?
     {
-        0 => refused("Citus has no worker. Add each with SELECT citus_add_node('HOST', PORT)"),
+        0 => unavailable("Citus has no worker. Add each with SELECT citus_add_node('HOST', PORT)"),
         workers => Ok(workers),
     }
 }

@@ -1,5 +1,5 @@
-//! Keeps other roles out of the node's tables, which hold secrets. Providers grant every new table
-//! to the roles of their web API.
+//! Revokes other database roles' access to Muster's tables, which contain secrets. Some hosting
+//! providers automatically grant every new table to the roles of their web API.
 
 use muster_actors::ports::store::StoreError;
 
@@ -7,9 +7,9 @@ use crate::migrations;
 use crate::sql::postgres::session::quoted;
 use crate::sql::{Failure, Row, Sql, values};
 
-/// One role's rights on some of the node's tables and sequences.
+/// One role's privileges on some of Muster's tables and sequences.
 pub struct ForeignGrant {
-    /// `None` is PUBLIC.
+    /// The role's name. `None` stands for PUBLIC.
     role: Option<String>,
     relations: String,
     pub is_revocable: bool,
@@ -21,7 +21,8 @@ impl ForeignGrant {
         self.role.as_deref().map_or_else(|| "PUBLIC".into(), quoted)
     }
 
-    /// Why a node that does not own the tables refuses to start.
+    /// Returns the startup error for a node that cannot revoke this grant, because it does not own
+    /// the tables.
     #[must_use]
     pub fn refusal(&self) -> StoreError {
         let role = self.role();
@@ -32,8 +33,8 @@ impl ForeignGrant {
     }
 }
 
-/// The grants to other roles than the tables' owner, the trusted ones, and those under which nodes
-/// are running.
+/// Returns the grants to all roles except the tables' owner, the trusted roles, and the roles that
+/// running nodes use.
 pub async fn foreign(sql: &Sql<'_>, trusted: &[String]) -> Result<Vec<ForeignGrant>, Failure> {
     let query = "SELECT r.rolname::text, string_agg(DISTINCT c.oid::regclass::text, ', '), bool_and(pg_has_role(c.relowner, 'USAGE'))
         FROM pg_class c CROSS JOIN aclexplode(c.relacl) a LEFT JOIN pg_roles r ON r.oid = a.grantee
@@ -67,7 +68,7 @@ pub async fn foreign(sql: &Sql<'_>, trusted: &[String]) -> Result<Vec<ForeignGra
     Ok(grants)
 }
 
-/// Revokes the foreign grants, or fails if the node's role cannot.
+/// Revokes the grants to untrusted roles. Fails if the node's role is not allowed to.
 pub async fn revoke(sql: &Sql<'_>, trusted: &[String]) -> Result<(), Failure> {
     migrations::begin_locked(sql).await?;
     for grant in foreign(sql, trusted).await? {

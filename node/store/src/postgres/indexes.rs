@@ -1,5 +1,5 @@
-//! Builds the indexes that a large store does not get from its migration, without blocking its
-//! writes.
+//! Builds the indexes for filtering task lists in the background, without blocking writes. They are
+//! not part of a migration, because building them would block a large store.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -16,10 +16,11 @@ use crate::sql::postgres::connect::Target;
 use crate::sql::postgres::pool::{Pool, Shared};
 use crate::sql::postgres::session::Plans;
 
-/// Returns whether the indexes exist. They may not yet if a node is building them.
+/// Builds the indexes, and returns whether they now exist. They may still be missing if a node is
+/// currently building them.
 ///
 /// # Errors
-/// The database cannot be reached, or the role does not own the tables.
+/// Fails if the database is unreachable, or if the role does not own the tables.
 pub async fn create(settings: &Settings<'_>) -> StoreResult<bool> {
     let run = async |sql: Sql<'_>, _: Option<&str>| {
         filter_indexes::create_concurrently(&sql).await?;
@@ -28,11 +29,11 @@ pub async fn create(settings: &Settings<'_>) -> StoreResult<bool> {
     Ok(Box::pin(direct::connected(settings, run)).await?)
 }
 
-/// A build can be interrupted by a failover, or by the end of the node that ran it. So every so
-/// many checks start another.
+/// While the indexes are missing, a new build starts after this many checks. An earlier build may
+/// have been interrupted by a failover, or because its node stopped.
 const CHECKS_PER_BUILD: usize = 20;
 
-/// Knows whether the indexes exist, and builds them if not.
+/// Tracks whether the indexes exist, and builds them if they do not.
 pub struct FilterIndexes {
     exist: Arc<AtomicBool>,
     checks: AtomicUsize,
@@ -42,7 +43,7 @@ pub struct FilterIndexes {
 
 async fn note_existence(exist: &AtomicBool, pool: &Pool) -> StoreResult<bool> {
     let found = pool
-        .read(|c| async move { filter_indexes::exist(&Sql::Postgres(&c)).await })
+        .read(|connection| async move { filter_indexes::exist(&Sql::Postgres(&connection)).await })
         .await?;
     Ok(exist.fetch_or(found, Ordering::Relaxed) || found)
 }
@@ -94,9 +95,9 @@ impl FilterIndexes {
 
         let exist = self.exist.clone();
         runtime::spawn(async move {
-            let built = pool.once(|c| async move {
-                c.batch(NO_TIMEOUTS).await?;
-                filter_indexes::create_concurrently(&Sql::Postgres(&c)).await
+            let built = pool.once(|connection| async move {
+                connection.batch(NO_TIMEOUTS).await?;
+                filter_indexes::create_concurrently(&Sql::Postgres(&connection)).await
             });
             if let Err(error) = built.await.and(note_existence(&exist, &pool).await) {
                 tracing::warn!(%error, "{ADVICE}");

@@ -26,7 +26,7 @@ pub struct Inspection {
     pub fsync: bool,
     pub may_create_tables: bool,
     pub has_tables: bool,
-    /// Whether the store was the source of a copy.
+    /// Whether the store has been copied to another database.
     pub was_copied: bool,
     /// Whether the next start has to create or change tables.
     pub needs_migration: bool,
@@ -41,7 +41,8 @@ pub struct Inspection {
 /// Connects as a node would and reads the server's settings.
 ///
 /// # Errors
-/// What would keep a node from starting, apart from the properties in the result.
+/// Fails for any problem that would prevent a node from starting and that the result cannot
+/// describe.
 pub async fn inspect(
     settings: &Settings<'_>,
     limits: &Limits,
@@ -59,7 +60,9 @@ pub async fn inspect(
     let connections_max = probed.connections_max;
     let pool = Pool::new(&target, 1, Shared::default(), limits, Plans::ByStatistics)?;
     let found = pool
-        .read(|c| async move { read(&c, schema, trusted, connections_max, clock).await })
+        .read(|connection| async move {
+            read(&connection, schema, trusted, connections_max, clock).await
+        })
         .await;
     pool.close();
     found.map_err(|error| privileges::explained(error, &target))
@@ -68,14 +71,14 @@ pub async fn inspect(
 /// Adds the store's damaged rows to `found`, as they are found.
 ///
 /// # Errors
-/// The tables cannot be read, or the URL leads to a pooler in transaction mode.
+/// Fails if the tables cannot be read, or if the URL points to a transaction-mode pooler.
 pub async fn damage(settings: &Settings<'_>, found: &mut BTreeSet<Damage>) -> StoreResult<()> {
     let run = async |sql: Sql<'_>, _: Option<&str>| Box::pin(verify(&sql, found)).await;
     Ok(Box::pin(direct::connected(settings, run)).await?)
 }
 
 async fn read(
-    c: &Connection,
+    connection: &Connection,
     schema: Option<&str>,
     trusted: &[String],
     connections_max: usize,
@@ -86,9 +89,9 @@ async fn read(
         coalesce((SELECT has_schema_privilege(oid, 'CREATE') AND has_schema_privilege(oid, 'USAGE') FROM pg_namespace
             WHERE nspname = coalesce($1::text, current_schema())), has_database_privilege(current_database(), 'CREATE')),
         (SELECT pg_has_role(relowner, 'USAGE') FROM pg_class WHERE oid = to_regclass('muster_schema'))";
-    let (clock_ahead_ms, _) = clocks::read(c, clock).await?;
-    let row = c.one(query, &[&schema]).await?;
-    let sql = Sql::Postgres(c);
+    let (clock_ahead_ms, _) = clocks::read(connection, clock).await?;
+    let row = connection.one(query, &[&schema]).await?;
+    let sql = Sql::Postgres(connection);
     let owns_tables: Option<bool> = row.try_get(5)?;
     let version = match owns_tables {
         Some(_) => {
@@ -110,12 +113,12 @@ async fn read(
         .into());
     }
 
-    let foreign = if owns_tables.is_some() {
+    let untrusted_grants = if owns_tables.is_some() {
         grants::foreign(&sql, trusted).await?
     } else {
         Vec::new()
     };
-    if let Some(grant) = foreign.iter().find(|grant| !grant.is_revocable) {
+    if let Some(grant) = untrusted_grants.iter().find(|grant| !grant.is_revocable) {
         return Err(grant.refusal().into());
     }
 
@@ -128,7 +131,10 @@ async fn read(
         has_tables: owns_tables.is_some(),
         was_copied: was_copied(&sql).await?,
         needs_migration,
-        foreign_roles: foreign.iter().map(grants::ForeignGrant::role).collect(),
+        foreign_roles: untrusted_grants
+            .iter()
+            .map(grants::ForeignGrant::role)
+            .collect(),
         connections_max,
         clock_ahead_ms,
     })

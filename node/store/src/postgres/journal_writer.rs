@@ -1,7 +1,9 @@
-//! Opens, writes and deletes this node's journals; [`crate::logs::journals`] says what they are.
+//! Opens, writes and deletes this node's journals. A journal temporarily stores the new chunks of
+//! many streams, with one row for each commit. Another node can stop a stream's writes by adding
+//! the stream to the journal's *fence*. [`crate::logs::journals`] has the details.
 //!
-//! A write is one statement and needs no ticket, since its row's number shows whether it has
-//! happened.
+//! A write is a single statement. It is safe to retry, because the row's number reveals whether an
+//! earlier attempt succeeded.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -18,26 +20,28 @@ use crate::sql::postgres::pool::{Connection, Pool};
 use crate::sql::postgres::tickets::NEXT_ID;
 use crate::sql::{Failure, Sql, Value, values};
 
-/// Tells one run of the server from another. A promoted standby may have missed an attachment or a
-/// row, so a journal does not outlive its server.
+/// An SQL expression that identifies the current run of the database server. A journal must not be
+/// used after a failover, because the promoted standby may have missed some of its changes.
 const SERVER: &str = "extract(epoch FROM pg_postmaster_start_time())::text";
 
-/// After an outage an older node looks gone until it has reconnected, so one that was seen must be
-/// missed repeatedly.
+/// How many consecutive checks must find no older node after one has been seen. A single check is
+/// not enough, because after an outage, the older node seems to be gone until it reconnects.
 const CHECKS_AFTER_OLDER_NODE: u8 = 3;
 
 pub struct JournalWriter {
     pub pool: Arc<Pool>,
     pub tails: Mutex<Tails>,
-    /// Held while a journal is opened. Has how many more checks must find no older node.
+    /// Locked while a journal is being opened. The value is the number of checks that still have to
+    /// find no older node.
     opening: tokio::sync::Mutex<u8>,
-    /// Whether the next check waits for a rotation.
+    /// Whether the next check for older nodes is postponed until the journal's next rotation.
     is_postponed: AtomicBool,
 }
 
 enum Written {
     Yes,
-    /// With the fenced streams; `None` if the journal is closed.
+    /// The row was not written. The value lists the fenced streams, or is `None` if the journal is
+    /// closed.
     Refused(Option<Vec<TaskId>>),
 }
 
@@ -56,21 +60,20 @@ impl JournalWriter {
         self.tails.lock().rotate();
     }
 
-    /// The current journal, opened if need be. `None` while an older node runs, or another call
-    /// opens it.
+    /// Returns the current journal, and opens one if necessary. Returns `None` while a node of an
+    /// older release is running, or while another call is opening the journal.
     pub async fn current(&self) -> StoreResult<Option<i64>> {
         let opening = self.opening.try_lock().ok();
         let current = self.tails.lock().current();
-        let Some(mut checks_left) =
-            opening.filter(|_| current.is_none() && !self.is_postponed.load(Ordering::Relaxed))
-        else {
+        let should_open = current.is_none() && !self.is_postponed.load(Ordering::Relaxed);
+        let (true, Some(mut checks_left)) = (should_open, opening) else {
             return Ok(current);
         };
 
         let query = &format!("SELECT 1 WHERE {}", any_writer_before(FORMAT));
         let has_older_nodes = self
             .pool
-            .read(|c| async move { c.optional(query, &[]).await })
+            .read(|connection| async move { connection.optional(query, &[]).await })
             .await?
             .is_some();
         *checks_left = if has_older_nodes {
@@ -84,19 +87,19 @@ impl JournalWriter {
             return Ok(None);
         }
 
-        // A retry leaves an empty journal behind, which is deleted like that of a dead node.
+        // A retry may leave an empty journal behind, which is later deleted as abandoned.
         let (journal, server) = self.pool.repeatable(open).await?;
         self.tails.lock().opened(journal, server);
         Ok(Some(journal))
     }
 
-    /// Commits a row without the streams that are fenced, which are taken out of it.
+    /// Commits a row. Any fenced streams are removed from `row`, and the rest is written.
     pub async fn write(&self, row: &mut JournalRow) -> StoreResult<()> {
         while !row.tasks.is_empty() {
-            let asked = &*row;
+            let pending_row = &*row;
             match self
                 .pool
-                .repeatable(|connection| insert(connection, asked))
+                .repeatable(|connection| insert(connection, pending_row))
                 .await?
             {
                 Written::Yes => break,
@@ -168,17 +171,20 @@ async fn insert(connection: Connection, row: &JournalRow) -> Result<Written, Fai
     ))
 }
 
-/// Closes a journal, compacts what is left in it, and deletes it. Any node may do so at any time.
+/// Closes a journal, moves its remaining chunks to permanent storage, and deletes it. Any node may
+/// do this at any time.
 pub async fn retire(pool: &Pool, journal: i64) -> StoreResult<()> {
     let run = |statement: &'static str| {
-        pool.repeatable(move |c| async move { c.execute(statement, &[&journal]).await })
+        pool.repeatable(move |connection| async move {
+            connection.execute(statement, &[&journal]).await
+        })
     };
     run("UPDATE stream_journals SET closed = true WHERE journal = $1").await?;
 
     while pool
-        .write(
-            |c| async move { Box::pin(journals::detach_some(&Sql::Postgres(&c), journal)).await },
-        )
+        .write(|connection| async move {
+            Box::pin(journals::detach_some(&Sql::Postgres(&connection), journal)).await
+        })
         .await?
     {}
 
@@ -188,11 +194,15 @@ pub async fn retire(pool: &Pool, journal: i64) -> StoreResult<()> {
         .map(drop)
 }
 
-/// Retires the journals that their nodes would long have retired if they were running.
+/// Retires the journals that are so old that their nodes must have stopped.
 pub async fn retire_abandoned(pool: &Pool) -> StoreResult<()> {
     let query = "SELECT journal FROM stream_journals WHERE opened_at < now() - interval '1 minute'";
     for journal in pool
-        .read(|c| async move { Sql::Postgres(&c).many(query, &[], |row| row.take()).await })
+        .read(|connection| async move {
+            Sql::Postgres(&connection)
+                .many(query, &[], |row| row.take())
+                .await
+        })
         .await?
     {
         if let Err(error) = Box::pin(retire(pool, journal)).await {

@@ -1,14 +1,14 @@
-//! The PostgreSQL store, shared by the nodes of a cluster. No code assumes that it is the only
-//! writer: comparisons happen under row locks, and a stream's log is fenced by the epoch of its
-//! last claim.
+//! The PostgreSQL store, which the nodes of a cluster share. No code assumes that it is the only
+//! writer. Comparisons happen under row locks. Each stream has an epoch that increases when a node
+//! takes ownership of it, so that writes from a former owner are rejected.
 //!
-//! Transactions use READ COMMITTED, not SERIALIZABLE: the rows to lock are known, and a lock waits
-//! where a serialisation failure starts over. Lock a stream before its task, an owner before what
-//! is counted for it, and streams in id order. Deadlocks and serialisation failures are still
-//! retried within `limits.store_call_timeout_ms`.
+//! Transactions use READ COMMITTED rather than SERIALIZABLE. The rows to lock are known, and
+//! waiting for a lock is cheaper than restarting after a serialisation failure. Lock a stream
+//! before its task, an owner before its counters, and several streams in the order of their ids.
+//! Deadlocks and serialisation failures are still retried within `limits.store_call_timeout_ms`.
 //!
-//! Acknowledged means durable, so connections turn `synchronous_commit` on where it is `off`. Other
-//! values, which concern standbys, are kept.
+//! An acknowledged write must be durable, so connections turn `synchronous_commit` on if it is
+//! `off`. Other values of that setting concern standbys, and are left unchanged.
 
 mod append_batch;
 mod append_plan;
@@ -52,13 +52,15 @@ use crate::sql::postgres::session::{Plans, quoted};
 use crate::sql::postgres::tickets::{NEXT_ID, first_writer_of};
 use crate::sql::{Dialect, Execution, Failure, Sql, Statements, values};
 
-/// Marks the source of a copy. A comment changes no data, and no later copy takes it along.
+/// Marks a store that has been copied to another database. The mark is a table comment, so it
+/// changes no data and later copies do not include it.
 pub(crate) const MARK_COPIED: &str = "COMMENT ON TABLE muster_schema IS 'copied'";
 pub const UNMARK_COPIED: &str = "COMMENT ON TABLE muster_schema IS NULL";
 
 pub struct Database {
     pub(crate) pool: Arc<Pool>,
-    /// A separate pool, so that appends and the batches of queues do not wait for readers.
+    /// A separate pool, so that chunk appends and task queue transactions do not wait for slow
+    /// reads.
     pub(crate) append_pool: Arc<Pool>,
     pub(crate) appends: Appends,
     pub(crate) contention: Contention,
@@ -77,30 +79,31 @@ pub struct Database {
 struct PoolSizes {
     calls: usize,
     appends: usize,
-    /// How many of those the chunks use. The others are for the queues and for usage, which each
-    /// run one batch at a time.
+    /// How many of the `appends` connections are used for chunks. The others are for task queues
+    /// and usage reports, each of which runs one transaction at a time.
     appenders: usize,
     figures: usize,
 }
 
 impl PoolSizes {
-    /// The sizes add up to `all`, but each is at least 1.
-    fn of(all: usize) -> Self {
+    /// Divides `total` connections among the pools. Each pool gets at least one.
+    fn of(total: usize) -> Self {
         // With a small limit, leave more connections for ordinary calls.
-        let figures = if all > 2 * APPENDERS { 2 } else { 1 };
-        let appenders = APPENDERS.min(all / 3).max(1);
-        let appends = appenders + usize::from(all > APPENDERS) + usize::from(all > 3 * APPENDERS);
+        let analytics = if total > 2 * APPENDERS { 2 } else { 1 };
+        let appenders = APPENDERS.min(total / 3).max(1);
+        let appends =
+            appenders + usize::from(total > APPENDERS) + usize::from(total > 3 * APPENDERS);
         Self {
-            calls: all.saturating_sub(figures + appends).max(1),
+            calls: total.saturating_sub(analytics + appends).max(1),
             appends,
             appenders,
-            figures,
+            figures: analytics,
         }
     }
 }
 
-/// How many connections a node opens to a server that allows `granted`: at most half, which leaves
-/// room for a second node, and one for each pool at least.
+/// Returns how many connections a node opens to a server that allows `granted`. It uses at most
+/// half, which leaves capacity for a second node, but at least one for each pool.
 #[must_use]
 pub fn connections_used(granted: usize, limits: &Limits) -> usize {
     limits.store_connections_max.min((granted / 2).max(3))
@@ -134,28 +137,30 @@ impl Database {
         }
 
         let shared = Shared::default();
-        let shares = PoolSizes::of(used);
+        let sizes = PoolSizes::of(used);
         let pool = Arc::new(Pool::new(
             &target,
-            shares.calls,
+            sizes.calls,
             shared.clone(),
             limits,
             Plans::ByStatistics,
         )?);
 
         // The probe's connections may still count against the limit.
-        let reached = pool
-            .read(|c| async move { c.count("SELECT 1::bigint", &[]).await })
+        let connectivity = pool
+            .read(|connection| async move { connection.count("SELECT 1::bigint", &[]).await })
             .await;
-        reached.map_err(|error| privileges::explained(error, &target))?;
+        connectivity.map_err(|error| privileges::explained(error, &target))?;
         let schema = target.schema.as_deref();
-        let trusted = settings.trusted_roles;
+        let trusted_roles = settings.trusted_roles;
         let migrated = pool
-            .once(|c| async move { migrate(&Sql::Postgres(&c), schema, trusted).await })
+            .once(|connection| async move {
+                migrate(&Sql::Postgres(&connection), schema, trusted_roles).await
+            })
             .await;
         migrated.map_err(|error| privileges::explained(error, &target))?;
         if pool
-            .read(|c| async move { was_copied(&Sql::Postgres(&c)).await })
+            .read(|connection| async move { was_copied(&Sql::Postgres(&connection)).await })
             .await?
         {
             tracing::warn!(
@@ -165,30 +170,30 @@ impl Database {
             );
         }
 
-        let life = &format!(
+        let writer_id_query = &format!(
             "SELECT {} | ({NEXT_ID})",
             first_writer_of(migrations::newest(Dialect::Postgres))
         );
         shared.tickets.begin_life(
-            pool.read(|c| async move { c.count(life, &[]).await })
+            pool.read(|connection| async move { connection.count(writer_id_query, &[]).await })
                 .await?,
         );
 
         let was_finalized = Box::pin(upgrade::admit_node(&pool)).await?;
         let append_pool = Arc::new(Pool::new(
             &target,
-            shares.appends,
+            sizes.appends,
             shared.clone(),
             limits,
             Plans::ByKey,
         )?);
 
-        // Now, before the other pool can take all that a pooler has.
-        let reached = append_pool
-            .read(|c| async move { c.count("SELECT 1::bigint", &[]).await })
+        // Open a connection now, before the main pool can use up all connections of a pooler.
+        let connectivity = append_pool
+            .read(|connection| async move { connection.count("SELECT 1::bigint", &[]).await })
             .await;
-        reached.map_err(|error| privileges::explained(error, &target))?;
-        let appends = Appends::start(&append_pool, shares.appenders, limits, begin_tasks);
+        connectivity.map_err(|error| privileges::explained(error, &target))?;
+        let appends = Appends::start(&append_pool, sizes.appenders, limits, begin_tasks);
         let filter_indexes = FilterIndexes::new(&target, limits);
         filter_indexes.check(&pool).await?;
 
@@ -206,11 +211,11 @@ impl Database {
             was_finalized,
             shared,
             target,
-            sizes: shares,
+            sizes,
         })
     }
 
-    /// The connections for ordinary calls.
+    /// Returns the number of connections for ordinary calls.
     pub(crate) const fn readers(&self) -> usize {
         self.sizes.calls
     }
@@ -236,23 +241,29 @@ impl Database {
         write(&self.pool, statements)
     }
 
-    /// Like [`Self::read`], on a connection that plans [`Plans::ByKey`]. For rare reads only:
-    /// chunks wait for these.
+    /// Like [`Self::read`], but on a connection that always uses indexes ([`Plans::ByKey`]). Use
+    /// this only for rare reads, because chunk appends need the same connections.
     pub(crate) fn read_by_key(&self, statements: Statements) -> Execution<'_> {
         read(&self.append_pool, statements)
     }
 
-    /// Deletes the tickets of this writer's settled writes, and all tickets and clocks older than a
-    /// day. Also closes idle connections, and retires the journals of nodes that are gone.
+    /// Deletes the tickets (deduplication ids) of this process's finished writes, and all tickets
+    /// and clock records that are older than a day. Also closes idle connections, and compacts the
+    /// chunk journals of stopped nodes.
     pub(crate) async fn clean_up(&self) -> StoreResult<()> {
         self.shared.connections.close_idle();
         self.filter_indexes.check(&self.pool).await?;
         Box::pin(origin::keep_current(&self.pool)).await?;
-        let (writer, settled) = self.shared.tickets.settled();
+        let (writer_id, first_open_ticket) = self.shared.tickets.settled();
         let purge = "WITH gone AS (DELETE FROM clocks WHERE at < now() - interval '1 day')
             DELETE FROM writes WHERE writer = $1 AND number < $2 OR at < now() - interval '1 day'";
         self.pool
-            .write(|c| async move { c.execute(purge, &[&writer, &settled]).await.map(drop) })
+            .write(|connection| async move {
+                connection
+                    .execute(purge, &[&writer_id, &first_open_ticket])
+                    .await
+                    .map(drop)
+            })
             .await?;
         Box::pin(journal_writer::retire_abandoned(&self.pool)).await
     }
@@ -264,10 +275,12 @@ impl Database {
     ) -> StoreResult<Clocks> {
         let (ahead_ms, uncertain_ms) = self
             .pool
-            .read(|c| async move { clocks::read(&c, clock).await })
+            .read(|connection| async move { clocks::read(&connection, clock).await })
             .await?;
         self.pool
-            .repeatable(|c| async move { clocks::share(&c, node, ahead_ms, uncertain_ms).await })
+            .repeatable(|connection| async move {
+                clocks::share(&connection, node, ahead_ms, uncertain_ms).await
+            })
             .await
     }
 
@@ -289,7 +302,7 @@ async fn was_copied(sql: &Sql<'_>) -> Result<bool, Failure> {
 pub(crate) fn read(pool: &Pool, statements: Statements) -> Execution<'_> {
     Box::pin(async move {
         let statements = &statements;
-        pool.read(|c| async move { statements.run(&Sql::Postgres(&c)).await })
+        pool.read(|connection| async move { statements.run(&Sql::Postgres(&connection)).await })
             .await
     })
 }
@@ -303,7 +316,7 @@ pub(crate) async fn migrate(
     schema: Option<&str>,
     trusted: &[String],
 ) -> Result<(), Failure> {
-    // Even reads need a transaction behind a pooler.
+    // Behind a pooler, even reads need a transaction.
     sql.batch("BEGIN").await?;
     let encoding: String = sql
         .one("SELECT current_setting('server_encoding')", &[], |row| {

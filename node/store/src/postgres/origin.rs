@@ -26,7 +26,7 @@ const SHOWS_RECOVERY: &str = "(EXISTS (SELECT 1 FROM pg_settings WHERE setting <
     OR (EXISTS (SELECT 1 FROM pg_settings WHERE setting <> '' AND name = 'restore_command')
         AND pg_last_wal_replay_lsn() IS NOT NULL AND pg_last_wal_receive_lsn() IS NULL))";
 
-/// What the database says about the row and about itself now.
+/// The current facts about the row `origin` and the database server.
 #[derive(Clone, Copy)]
 struct CurrentFacts {
     row_xmin: u64,
@@ -50,7 +50,7 @@ pub async fn timeline(pool: &Pool) -> Option<u64> {
     let query = "SELECT CASE WHEN to_regproc('aurora_version') IS NULL
         THEN ('x' || left(pg_walfile_name(pg_current_wal_lsn()), 8))::bit(32)::bigint ELSE 0 END";
     let found = pool
-        .read(|c| async move { Sql::Postgres(&c).count(query, &[]).await })
+        .read(|connection| async move { Sql::Postgres(&connection).count(query, &[]).await })
         .await;
     found.ok().filter(|timeline| *timeline > 0)
 }
@@ -58,8 +58,8 @@ pub async fn timeline(pool: &Pool) -> Option<u64> {
 /// Locks the row, and returns whether the database was restored since the row was last written.
 /// Logs a warning if the timeline has changed for a reason that the database does not reveal.
 pub async fn check(sql: &Sql<'_>, timeline: Option<u64>) -> Result<bool, Failure> {
-    // The lock has its own statement, so that the next one reads the version of whichever node was
-    // first.
+    // The lock is a separate statement, so that the next statement sees the update of any node that
+    // locked the row first.
     sql.execute("SELECT 1 FROM meta WHERE key = 'origin' FOR UPDATE", &[])
         .await?;
 
@@ -111,8 +111,8 @@ pub async fn renew(sql: &Sql<'_>, timeline: Option<u64>) -> Result<(), Failure> 
     Ok(())
 }
 
-/// Returns whether the database was restored. The row then stays as it is, so that the next node to
-/// start sees that too.
+/// Renews the row unless the database was restored, and returns whether it was. After a restore,
+/// the row stays unchanged, so that the next node to start also detects the restore.
 async fn renew_unless_restored(sql: &Sql<'_>, timeline: Option<u64>) -> Result<bool, Failure> {
     let is_restored = check(sql, timeline).await?;
     if !is_restored {
@@ -155,9 +155,9 @@ fn history_since(stored: &[u8], current: CurrentFacts, timeline: Option<u64>) ->
 pub async fn keep_current(pool: &Pool) -> StoreResult<()> {
     let timeline = Box::pin(timeline(pool)).await;
     if pool
-        .write(
-            |c| async move { Box::pin(renew_unless_restored(&Sql::Postgres(&c), timeline)).await },
-        )
+        .write(|connection| async move {
+            Box::pin(renew_unless_restored(&Sql::Postgres(&connection), timeline)).await
+        })
         .await?
     {
         tracing::warn!(

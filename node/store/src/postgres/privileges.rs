@@ -1,4 +1,4 @@
-//! Adds the way out to the errors with which PostgreSQL turns a node away.
+//! Adds troubleshooting advice to PostgreSQL's connection and permission errors.
 
 use muster_actors::ports::store::StoreError;
 use tokio_postgres::config::{SslMode, SslNegotiation};
@@ -11,7 +11,7 @@ const DENIED: &str = "(42501)";
 const NO_SCHEMA: &str = "(3F000)";
 const TOO_MANY_CONNECTIONS: &str = "(53300)";
 
-/// Other errors are unchanged.
+/// Appends advice to a known error. Other errors are returned unchanged.
 pub fn explained(error: StoreError, target: &Target) -> StoreError {
     let StoreError::Unavailable(text) = &error else {
         return error;

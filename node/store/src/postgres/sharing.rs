@@ -1,7 +1,7 @@
-//! Lets small calls about single tasks share their round trips, without a statement for many rows.
+//! Groups small store calls so that they share round trips, without needing multi-row statements.
 //!
-//! The calls that wait run side by side on one connection, which pipelines their statements. The
-//! next group begins when the previous one has ended, or after [`LINGER`].
+//! The waiting calls run concurrently on one connection, which pipelines their statements. The next
+//! group starts when the previous one has finished, or after [`LINGER`].
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -31,7 +31,7 @@ struct Call {
 #[derive(Clone, Copy)]
 enum Kind {
     Reads,
-    /// They share a transaction, which waits this long for a lock.
+    /// The writes of a group share one transaction, with this lock timeout.
     Writes(Duration),
 }
 
@@ -47,7 +47,8 @@ impl SharedCalls {
     }
 
     fn start(pool: &Arc<Pool>, kind: Kind) -> Self {
-        // Each call has a caller that waits for it, and the callers are bounded.
+        // The queue needs no limit, because each caller waits for its call and the number of
+        // callers is limited.
         let (queue, batches) = group_commit::queue(Bounds {
             rows_max: CALLS_MAX,
             ..Bounds::NONE
@@ -57,7 +58,7 @@ impl SharedCalls {
     }
 
     pub async fn call(&self, task: Option<TaskId>, statements: Statements) -> StoreResult<Output> {
-        let (reply, answer) = Reply::channel();
+        let (reply, response) = Reply::channel();
         self.0
             .submit(
                 Weight::row(0),
@@ -68,14 +69,15 @@ impl SharedCalls {
                 },
             )
             .await;
-        answer.await
+        response.await
     }
 }
 
 async fn run(pool: Arc<Pool>, kind: Kind, mut batches: Batches<Call>) {
     let mut running = JoinSet::new();
     while batches.wait().await {
-        // Two writes for one task would see each other half done.
+        // A group has at most one write for each task, because two would see each other's partial
+        // changes.
         let mut tasks = HashSet::new();
         let calls = batches
             .next(|call| call.task.is_none_or(|task| tasks.insert(task)))
@@ -100,23 +102,23 @@ async fn run(pool: Arc<Pool>, kind: Kind, mut batches: Batches<Call>) {
     running.detach_all();
 }
 
-/// Groups that take longer than this no longer hold up the next. During an outage, a call would
-/// otherwise time out in the queue and then once more in its group.
+/// Groups that take longer than this no longer delay the next group. During an outage, a call would
+/// otherwise wait for one timeout in the queue, and then for another in its own group.
 const SLOW: Duration = Duration::from_millis(250);
 
-/// Fails if the connection or the transaction has a fault that may pass. Otherwise returns each
-/// call's own result.
+/// Runs the calls and returns the result of each. Fails as a whole after a transient failure of the
+/// connection or transaction, so that the pool retries the group.
 async fn run_all(
     connection: Connection,
     calls: &[Statements],
 ) -> Result<Vec<Result<Output, Failure>>, Failure> {
     let sql = Sql::Postgres(&connection);
     let results = join_all(calls.iter().map(|statements| statements.run(&sql))).await;
-    let own = results.into_iter().map(|result| match result {
+    let call_results = results.into_iter().map(|result| match result {
         Err(failure) if failure.is_transient() && !may_succeed_alone(&failure) => Err(failure),
         result => Ok(result),
     });
-    own.collect()
+    call_results.collect()
 }
 
 fn may_succeed_alone(failure: &Failure) -> bool {
@@ -131,9 +133,10 @@ async fn read(pool: Arc<Pool>, calls: Vec<Call>) {
     {
         Ok(results) => results,
         Err(error) => {
-            return replies
-                .into_iter()
-                .for_each(|reply| reply.send(Err(error.clone())));
+            for reply in replies {
+                reply.send(Err(error.clone()));
+            }
+            return;
         }
     };
 
@@ -154,17 +157,19 @@ fn split(calls: Vec<Call>) -> (Vec<Statements>, Vec<Reply<Output, StoreError>>) 
         .unzip()
 }
 
-/// If one call is refused, or has to wait for a lock or a stream's chunks, each gets a transaction
-/// of its own.
+/// Runs the calls in one transaction. If any call is rejected, or has to wait for a lock or for a
+/// stream's chunks, each call is repeated in its own transaction.
 async fn write(pool: Arc<Pool>, lock_wait: Duration, mut calls: Vec<Call>) {
     // All nodes lock streams in this order.
     calls.sort_by_key(|call| call.task);
     let (statements, replies) = split(calls);
-    let together = |connection| async {
+    let run_together = |connection| async {
         let (outputs, mut failures): (Vec<_>, Vec<_>) = run_all(connection, &statements)
             .await?
             .into_iter()
             .partition(Result::is_ok);
+        // Report the original failure, rather than one that only says that the transaction was
+        // aborted.
         failures.sort_by_key(|result| result.as_ref().is_err_and(Failure::is_consequence));
         match failures
             .into_iter()
@@ -176,14 +181,17 @@ async fn write(pool: Arc<Pool>, lock_wait: Duration, mut calls: Vec<Call>) {
         }
     };
 
-    match pool.write_within(Some(lock_wait), together).await {
-        Ok(outputs) => replies
-            .into_iter()
-            .zip(outputs)
-            .for_each(|(reply, output)| reply.send(Ok(output))),
-        Err(error @ StoreError::Unavailable(_)) => replies
-            .into_iter()
-            .for_each(|reply| reply.send(Err(error.clone()))),
+    match pool.write_within(Some(lock_wait), run_together).await {
+        Ok(outputs) => {
+            for (reply, output) in replies.into_iter().zip(outputs) {
+                reply.send(Ok(output));
+            }
+        }
+        Err(error @ StoreError::Unavailable(_)) => {
+            for reply in replies {
+                reply.send(Err(error.clone()));
+            }
+        }
         Err(_) => {
             for (statements, reply) in statements.into_iter().zip(replies) {
                 let pool = pool.clone();

@@ -1,5 +1,9 @@
-//! What a node knows of its own journals and of the streams attached to them. It may forget any of
-//! it at any time: a tail is then read from the database.
+//! A node's cache of its own journals and of the streams that are attached to them. Any entry may
+//! be dropped at any time, because the same data can be read from the database.
+//!
+//! A journal is a staging table for the new chunks of many streams, and a stream's chunks in it
+//! are the stream's *tail*. Compaction moves a tail to permanent storage. Another node can stop a
+//! stream's writes by adding the stream to the journal's *fence*.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
@@ -12,17 +16,17 @@ use smol_str::SmolStr;
 use crate::logs::journals::{Attachment, COMPACTED_MAX, RecordCodec, TAIL_BYTES_MAX};
 use crate::logs::segments::{self, KeyHash};
 
-/// The bytes that one transaction compacts, unless a single tail is larger. Its streams wait
-/// meanwhile.
+/// The number of bytes after which a compaction takes no more streams. It is limited because
+/// appends to those streams wait for the compaction.
 const COMPACTION_BYTES: usize = 512 * 1024;
 
 pub type KeyHashes = HashSet<KeyHash, RandomState>;
 
-/// An attached stream.
+/// The cached state of a stream that is attached to a journal.
 pub struct Tail {
     attachment: Attachment,
     epoch: u64,
-    /// The hashes of all the stream's keys; `None` if the keys were not read.
+    /// The hashes of all the stream's idempotency keys, or `None` if the keys were not loaded.
     key_hashes: Option<KeyHashes>,
     chunks: Vec<Chunk>,
     /// How many of the tail's chunks are committed.
@@ -44,29 +48,30 @@ impl Tail {
         }
     }
 
-    /// Returns whether the journal can take the append. If not, the tail is only good for being
-    /// compacted.
+    /// Adds an append to the tail, and returns whether it may be written to the journal. If not,
+    /// the tail must be compacted before it is used again.
     fn stage(&mut self, append: &Append) -> bool {
-        let seqs = self.attachment.last_seq + self.chunks.len() as u64 + 1..;
+        let expected_seqs = self.attachment.last_seq + self.chunks.len() as u64 + 1..;
         self.bytes += append.weight();
         self.chunks.extend_from_slice(&append.chunks);
+
         is_plain(append)
             && append.epoch == self.epoch
             && self.bytes <= TAIL_BYTES_MAX
             && append
                 .chunks
                 .iter()
-                .zip(seqs)
+                .zip(expected_seqs)
                 .all(|(chunk, seq)| chunk.seq == seq)
             && segments::keys_of(&append.chunks).all(|key| {
                 self.key_hashes
                     .as_mut()
-                    .is_some_and(|known| known.insert(segments::hash(key)))
+                    .is_some_and(|key_hashes| key_hashes.insert(segments::hash(key)))
             })
     }
 }
 
-/// Whether an append has small chunks, and changes nothing else.
+/// Returns whether an append contains only small chunks, and has no other effects.
 pub fn is_plain(append: &Append) -> bool {
     !append.begins_task
         && append.saved.is_none()
@@ -84,11 +89,13 @@ struct Journal {
     fenced: Vec<TaskId>,
 }
 
-/// One commit's row, and the fence that it expects.
+/// The journal row of one commit.
 pub struct JournalRow {
     pub journal: i64,
     pub number: i64,
     pub server: String,
+    /// The number of fenced streams that the writer knows of. The insert fails if that number has
+    /// changed.
     pub fenced: usize,
     pub tasks: Vec<TaskId>,
     pub records: Vec<Vec<u8>>,
@@ -98,7 +105,8 @@ pub struct JournalRow {
 pub struct Tails {
     tails: HashMap<TaskId, Tail, RandomState>,
     journals: BTreeMap<i64, Journal>,
-    /// The journal that streams are attached to. The tails in the others are due to be compacted.
+    /// The journal to which new streams are attached. The tails in all other journals are waiting
+    /// to be compacted.
     current: Option<i64>,
     bytes_max: usize,
 }
@@ -138,16 +146,19 @@ impl Tails {
         self.tails.contains_key(&task)
     }
 
-    /// Whether the stream is sure to have none of these keys.
+    /// Returns whether the cache proves that the stream has none of these idempotency keys.
     pub fn lacks_keys(&self, task: TaskId, keys: &[SmolStr]) -> bool {
-        let known = self
+        let key_hashes = self
             .tails
             .get(&task)
             .and_then(|tail| tail.key_hashes.as_ref());
-        known.is_some_and(|known| keys.iter().all(|key| !known.contains(&segments::hash(key))))
+        key_hashes.is_some_and(|key_hashes| {
+            keys.iter()
+                .all(|key| !key_hashes.contains(&segments::hash(key)))
+        })
     }
 
-    /// Whether a journal takes this stream's records.
+    /// Returns whether a journal still accepts this stream's chunks.
     pub fn takes(&self, journal: i64, task: TaskId) -> bool {
         self.journals
             .get(&journal)
@@ -170,10 +181,10 @@ impl Tails {
             .map(|tail| (tail.attachment, tail.chunks[..tail.committed].to_vec()))
     }
 
-    /// Returns whether the append can be journaled. If not, its stream must be compacted before
-    /// anything else.
+    /// Stages an append, and returns whether it may be written to the journal. If not, its stream
+    /// must be compacted first.
     pub fn stage(&mut self, append: &Append) -> bool {
-        let Some(id) = self
+        let Some(journal_id) = self
             .tails
             .get(&append.task)
             .map(|tail| tail.attachment.journal)
@@ -181,30 +192,28 @@ impl Tails {
             return false;
         };
 
-        let has_room = self
-            .journals
-            .values()
-            .map(|journal| journal.bytes)
-            .sum::<usize>()
-            <= self.bytes_max;
-        let is_staged = has_room
-            && self.takes(id, append.task)
+        let total_bytes: usize = self.journals.values().map(|journal| journal.bytes).sum();
+        let has_capacity = total_bytes <= self.bytes_max;
+        let is_staged = has_capacity
+            && self.takes(journal_id, append.task)
             && self
                 .tails
                 .get_mut(&append.task)
                 .is_some_and(|tail| tail.stage(append));
 
-        if is_staged && let Some(journal) = self.journals.get_mut(&id) {
+        if is_staged && let Some(journal) = self.journals.get_mut(&journal_id) {
             journal.bytes += append.weight();
-            // The other half is for the next journal, while this one is compacted.
-            self.current
-                .take_if(|current| *current == id && journal.bytes > self.bytes_max / 2);
+            // Rotate at half the limit, which leaves the other half for the next journal while this
+            // one is compacted.
+            if self.current == Some(journal_id) && journal.bytes > self.bytes_max / 2 {
+                self.current = None;
+            }
         }
 
         is_staged
     }
 
-    /// Encodes what these streams have staged, as one row for each journal.
+    /// Encodes the staged chunks of these streams, as one row for each journal.
     pub fn rows(&mut self, tasks: impl Iterator<Item = TaskId>) -> Vec<JournalRow> {
         let mut rows = BTreeMap::new();
         for task in tasks {
@@ -245,15 +254,16 @@ impl Tails {
         }
     }
 
-    /// Takes note of a fence that has changed; `None` if the journal is closed. Leaves in the row
-    /// what may still be written.
+    /// Records the journal's new list of fenced streams, where `None` means that the journal is
+    /// closed. Removes the streams that may no longer be written from `row`.
     pub fn refused(&mut self, row: &mut JournalRow, fenced: Option<Vec<TaskId>>) {
         if let Some(journal) = self.journals.get_mut(&row.journal) {
             journal.is_closed = fenced.is_none();
             journal.fenced = fenced.unwrap_or_default();
             row.fenced = journal.fenced.len();
-            self.current
-                .take_if(|current| *current == row.journal && journal.is_closed);
+            if self.current == Some(row.journal) && journal.is_closed {
+                self.current = None;
+            }
         }
 
         let entries = std::mem::take(&mut row.tasks)
@@ -264,18 +274,24 @@ impl Tails {
             .unzip();
     }
 
-    /// The next streams to compact out of the earlier journals.
+    /// Returns the next streams to compact out of the earlier journals.
     pub fn due(&self, is_free: impl Fn(TaskId) -> bool) -> Vec<TaskId> {
-        let due = self.tails.iter().filter(|(task, tail)| {
-            Some(tail.attachment.journal) != self.current && is_free(**task)
-        });
-        let fitting = due.scan(0, |bytes, (task, tail)| {
-            (std::mem::replace(bytes, *bytes + tail.bytes) < COMPACTION_BYTES).then_some(*task)
-        });
-        fitting.take(COMPACTED_MAX).collect()
+        let mut tasks = Vec::new();
+        let mut bytes = 0;
+        for (&task, tail) in &self.tails {
+            if bytes >= COMPACTION_BYTES || tasks.len() >= COMPACTED_MAX {
+                break;
+            }
+            if Some(tail.attachment.journal) != self.current && is_free(task) {
+                tasks.push(task);
+                bytes += tail.bytes;
+            }
+        }
+
+        tasks
     }
 
-    /// Forgets and returns the earlier journals that have no tail any more.
+    /// Removes and returns the earlier journals that no longer contain any tail.
     pub fn take_emptied(&mut self) -> Vec<i64> {
         let is_used = |id: i64| {
             Some(id) == self.current

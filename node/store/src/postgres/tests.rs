@@ -37,7 +37,7 @@ use crate::conformance::{
 use crate::migrations::newest;
 use crate::sql::postgres::pool;
 use crate::sql::{Dialect, Value, values};
-use crate::tables::{accounts, messages, webhooks};
+use crate::tables::{messages, owners, webhooks};
 use crate::{SqlFigures, SqlStore};
 
 /// How long a test waits for what must happen.
@@ -484,9 +484,9 @@ async fn serialisation_failures_deadlocks_and_shutdowns_are_retried_and_other_er
     let both = |first: u8, second: u8| {
         let store = &store;
         pool(store).write(move |c| async move {
-            accounts::lock_user(&Sql::Postgres(&c), user(first).id).await?;
+            owners::lock_user(&Sql::Postgres(&c), user(first).id).await?;
             tokio::time::sleep(Duration::from_millis(300)).await;
-            accounts::lock_user(&Sql::Postgres(&c), user(second).id).await
+            owners::lock_user(&Sql::Postgres(&c), user(second).id).await
         })
     };
     assert_eq!(tokio::join!(both(1, 2), both(2, 1)), (Ok(()), Ok(())));

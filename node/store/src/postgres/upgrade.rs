@@ -1,4 +1,5 @@
-//! Admits nodes and finalizes upgrades on a database that nodes of several releases share.
+//! Checks whether a node may start, and finalizes upgrades, on a database that nodes of several
+//! releases share.
 
 use std::time::Duration;
 
@@ -16,25 +17,27 @@ use crate::sql::{Dialect, Failure, Sql};
 /// See [`rollback::admit_node`].
 pub(super) async fn admit_node(pool: &Pool) -> StoreResult<bool> {
     let version = pool
-        .read(|c| async move { stored_version(&Sql::Postgres(&c)).await })
+        .read(|connection| async move { stored_version(&Sql::Postgres(&connection)).await })
         .await?;
     if version > newest(Dialect::Postgres) {
-        // The ticket of this write shows the other nodes that an older one is active. If the
-        // upgrade is being finalized right now, either they see the ticket before they turn a
-        // feature on, or this node sees the new record.
-        pool.write(|c| async move { c.count("SELECT 1::bigint", &[]).await })
+        // Every write adds a row to the table `writes`, which shows the other nodes that an older
+        // node is active. If the upgrade is being finalized right now, either they see that row
+        // before they enable a feature, or this node sees that its release is no longer allowed.
+        pool.write(|connection| async move { connection.count("SELECT 1::bigint", &[]).await })
             .await?;
     }
 
-    pool.repeatable(|c| async move { rollback::admit_node(&Sql::Postgres(&c)).await })
-        .await
+    pool.repeatable(
+        |connection| async move { rollback::admit_node(&Sql::Postgres(&connection)).await },
+    )
+    .await
 }
 
 /// Makes this release the oldest that can run on the store.
 ///
 /// # Errors
-/// The database cannot be reached, has the schema of another release, or is in use by an older
-/// node.
+/// Fails if the database is unreachable, has the schema of another release, or is in use by an
+/// older node.
 pub async fn finalize(settings: &Settings<'_>, limits: &Limits) -> StoreResult<()> {
     let mut target = Target::new(settings, limits)?;
     let probed = Box::pin(probe(&target, Duration::ZERO)).await;
@@ -42,22 +45,25 @@ pub async fn finalize(settings: &Settings<'_>, limits: &Limits) -> StoreResult<(
     target.schema = probed.schema;
     target.is_pooled = probed.is_pooled;
     let pool = Pool::new(&target, 1, Shared::default(), limits, Plans::ByStatistics)?;
-    let finalized = Box::pin(
-        pool.repeatable(|c| async move { finalize_if_upgraded(&Sql::Postgres(&c)).await }),
-    )
+    let finalized = Box::pin(pool.repeatable(|connection| async move {
+        finalize_if_upgraded(&Sql::Postgres(&connection)).await
+    }))
     .await;
     pool.close();
     finalized
 }
 
 async fn finalize_if_upgraded(sql: &Sql<'_>) -> Result<(), Failure> {
-    let older = clocks::any_active_writer_before(newest(Dialect::Postgres));
+    let has_older_node = clocks::any_active_writer_before(newest(Dialect::Postgres));
     let problem = if !sql
         .exists("SELECT 1 WHERE to_regclass('clocks') IS NOT NULL", &[])
         .await?
     {
         "there is no store in this database. If Muster's tables are in a separate schema, set `store.schema`"
-    } else if sql.exists(&format!("SELECT 1 WHERE {older}"), &[]).await? {
+    } else if sql
+        .exists(&format!("SELECT 1 WHERE {has_older_node}"), &[])
+        .await?
+    {
         "a node of an older release is still active. Upgrade every node, wait one minute, and try again"
     } else {
         return rollback::finalize(sql).await;

@@ -9,14 +9,16 @@ const ASSUMPTION_FAILED: &str = "MU001";
 /// Why one attempt of a store call failed.
 #[derive(Debug)]
 pub enum Failure {
+    /// The call failed with a store error, which is returned to the caller without a retry.
     Refused(StoreError),
     /// A PostgreSQL server or connection error.
     Sql(tokio_postgres::Error),
     /// No connection was available.
     NoConnection(String),
-    /// No reply arrived, well after the server's statement timeout.
+    /// No reply arrived, even though the server's statement timeout expired long ago.
     NoAnswer,
-    /// The call can succeed once these statements have committed, each by itself.
+    /// The call can succeed after these repair statements have been run, each in its own
+    /// transaction.
     RetryAfter(Vec<String>),
 }
 
@@ -56,7 +58,7 @@ impl From<Failure> for StoreError {
     }
 }
 
-/// The error's message, without the statement's parameters.
+/// Returns the error's message, without the statement's parameters.
 fn text_of(error: &tokio_postgres::Error) -> String {
     match error.as_db_error() {
         Some(error) => format!("{} ({})", error.message(), error.code().code()),
@@ -87,14 +89,16 @@ impl Failure {
                         SqlState::IDLE_IN_TRANSACTION_SESSION_TIMEOUT,
                         SqlState::IDLE_SESSION_TIMEOUT,
                         SqlState::TOO_MANY_CONNECTIONS,
-                        // The server has become a standby: another takes writes, or soon will.
+                        // The server has become a standby. Another server accepts writes, or soon
+                        // will.
                         SqlState::READ_ONLY_SQL_TRANSACTION,
-                        // A statement that was prepared before another node migrated the database.
+                        // The statement was prepared before another node migrated the database.
                         SqlState::FEATURE_NOT_SUPPORTED,
-                        // Behind a pooler, another process has left a statement of that name.
+                        // Behind a connection pooler, another process has left a prepared statement
+                        // with the same name.
                         SqlState::DUPLICATE_PSTATEMENT,
-                        // An earlier statement of the same round trip has failed, and its error was
-                        // not read first.
+                        // An earlier statement in the same round trip failed, but this error was
+                        // read before that statement's error.
                         SqlState::IN_FAILED_SQL_TRANSACTION,
                     ]
                     .contains(code)
@@ -105,7 +109,7 @@ impl Failure {
         }
     }
 
-    /// Whether the statement has failed only because an earlier one of its transaction has.
+    /// Whether the statement failed only because an earlier statement aborted the transaction.
     #[must_use]
     pub fn is_consequence(&self) -> bool {
         matches!(self, Self::Sql(error) if error.code() == Some(&SqlState::IN_FAILED_SQL_TRANSACTION))

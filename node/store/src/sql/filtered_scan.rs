@@ -1,7 +1,7 @@
 //! Fills a page from a query whose rows are filtered again in Rust.
 //!
-//! Callers take a short page for the end of a list. So the query is repeated from its last row
-//! until enough rows have passed the filter, or none are left.
+//! Callers treat a short page as the end of a list. The query is therefore repeated from its last
+//! row until enough rows have passed the filter, or no rows are left.
 
 use super::{Failure, Row, Sql, Value};
 

@@ -9,7 +9,7 @@ use muster_protocol::base::ids::{
 use super::row::{Cell, Column};
 use super::value::Value;
 
-macro_rules! records {
+macro_rules! impl_sql_conversions {
     ($($id:ident),*) => {
         $(
             impl From<$id> for Value<'_> {
@@ -26,7 +26,7 @@ macro_rules! records {
         )*
     };
 }
-records!(
+impl_sql_conversions!(
     AgentId,
     AgreementId,
     AppId,

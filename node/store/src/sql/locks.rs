@@ -1,4 +1,5 @@
-//! How a transaction that serves many tasks treats the locks of other transactions.
+//! Finds rows that other transactions have locked. A transaction that changes many tasks uses this
+//! to leave out the affected tasks, so that one locked row does not delay all the others.
 
 use std::collections::HashSet;
 
@@ -6,16 +7,19 @@ pub use muster_actors::ports::store::Locks;
 
 use super::{Dialect, Failure, Sql, Value};
 
-/// Rows that are found by one id, and the strength of their lock.
+/// Describes how to lock a table's rows by id.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Lockable {
     pub table: &'static str,
+    /// The name of the id column.
     pub key: &'static str,
+    /// The SQL lock strength, such as `UPDATE`.
     pub strength: &'static str,
 }
 
 impl Lockable {
-    /// Locks the rows that are free. Returns the ids of those that another transaction has locked.
+    /// Locks the rows that are not locked yet. Returns the ids of the rows that another transaction
+    /// has locked.
     pub async fn try_lock(
         self,
         sql: &Sql<'_>,
@@ -40,26 +44,26 @@ impl Lockable {
     }
 }
 
-/// Rows that many tasks share, such as a rule's counter. Under load some transaction nearly always
-/// holds one, so a node that skipped every locked row would never get it.
+/// Rows that many tasks share, such as the counter of a concurrency limit. Under load, such a row
+/// is nearly always locked, so a node that skipped every locked row would never get to update it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct SharedRows {
     pub table: &'static str,
     pub key: &'static str,
-    /// A further condition that lets the table's index find the rows.
+    /// An additional SQL condition that lets the query use the table's index.
     pub condition: &'static str,
 }
 
-/// The transactions of this role that have run for less time than a shared transaction waits for a
-/// lock.
+/// Selects this database role's transactions that started less than 1/25 of the statement timeout
+/// ago. That is slightly less than the lock timeout, so their locks are still worth waiting for.
 const YOUNG_TRANSACTIONS: &str =
     "SELECT backend_xid FROM pg_stat_activity WHERE backend_xid IS NOT NULL
     AND xact_start > clock_timestamp() - current_setting('statement_timeout')::interval / 25";
 
 impl SharedRows {
-    /// Returns the ids of the rows that a long transaction has locked. It keeps no lock, so the
-    /// caller can take the others in their usual order. It rolls back to a savepoint, so no other
-    /// statement may run beside it.
+    /// Returns the ids of the rows that a long-running transaction has locked. No lock is retained,
+    /// so the caller can lock the other rows in the usual order. This function rolls back to a
+    /// savepoint, so no other statement may run concurrently on the connection.
     pub async fn stalled(
         self,
         sql: &Sql<'_>,
@@ -81,7 +85,8 @@ impl SharedRows {
             "WITH young AS ({YOUNG_TRANSACTIONS}) SELECT {key} {rows} AND ctid <> ALL(ARRAY(SELECT ctid {rows} FOR UPDATE SKIP LOCKED))"
         );
 
-        // PostgreSQL would otherwise repeat what this transaction has first read of the others.
+        // PostgreSQL caches `pg_stat_activity` for the rest of the transaction after the first
+        // read.
         sql.defer("SELECT pg_stat_clear_snapshot()", &[]).await?;
         sql.defer("SAVEPOINT probe", &[]).await?;
         let stalled = sql

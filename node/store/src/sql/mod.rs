@@ -1,14 +1,17 @@
-//! The database port: statements with typed values and rows, so that each transaction is written
-//! once.
+//! A common interface to SQLite and PostgreSQL, with typed parameters and rows, so that the code of
+//! each transaction is written once.
 //!
-//! Statements use PostgreSQL syntax with `?1` for the first value, and each driver adapts them
-//! ([`statement`]). SQLite has a single writer, so `Sql::lock` and `FOR UPDATE` cost nothing there.
-//! Its futures are ready at once, which lets the writer thread poll them once within a group
-//! commit. PostgreSQL's tickets and retries stay below this port. `Sql::each` handles many rows in
-//! one round trip, and `Sql::defer` takes no round trip of its own.
+//! Statements use PostgreSQL syntax, except that the first parameter is written `?1`. Each driver
+//! translates them (see [`statement`]). SQLite has a single writer, so `Sql::lock` and `FOR UPDATE`
+//! are skipped there. SQLite's futures are always ready on their first poll, so the writer thread
+//! can run them without an async runtime. The PostgreSQL driver retries failed transactions, so
+//! callers do not have to.
 //!
-//! Only the chunk append paths, which have nothing in common, and a few statements (`Sql::dialect`)
-//! exist twice.
+//! To save round trips, `Sql::execute_for_each` handles many rows in one statement, and
+//! `Sql::defer` sends a statement together with the next one.
+//!
+//! Only the code that appends stream chunks and a few statements (see `Sql::dialect`) are written
+//! separately for each database.
 
 pub mod failure;
 pub(crate) mod filtered_scan;
@@ -56,11 +59,11 @@ pub enum Sql<'a> {
     Postgres(&'a Lease),
 }
 
-/// Decodes a row. A plain function, so that a query is compiled once for each type of result, not
-/// for each caller.
+/// Decodes a row. This is a function pointer, so that the query code is compiled once for each
+/// result type instead of once for each caller.
 pub type Decode<T> = fn(&mut Row<'_>) -> Result<T, Failure>;
 
-/// Takes a row, and says whether the next one is wanted.
+/// Receives a row, and returns whether to continue with the next row.
 type Visit<'a> = &'a mut (dyn FnMut(&mut Row<'_>) -> Result<bool, Failure> + Send);
 
 impl Sql<'_> {
@@ -72,7 +75,7 @@ impl Sql<'_> {
         }
     }
 
-    /// Runs a statement; returns the number of changed rows.
+    /// Runs a statement and returns the number of changed rows.
     pub async fn execute(&self, sql: &str, values: &[Value<'_>]) -> Result<usize, Failure> {
         match self {
             Self::Sqlite(connection) => connection.execute(&statement::for_sqlite(sql), values),
@@ -85,8 +88,8 @@ impl Sql<'_> {
         }
     }
 
-    /// Runs a statement whose result is not needed. PostgreSQL gets it together with the
-    /// transaction's next statement or its COMMIT, and that one fails if this one does.
+    /// Runs a statement whose result is not needed. On PostgreSQL, it is sent together with the
+    /// transaction's next statement or COMMIT, which also reports any error.
     pub async fn defer(&self, sql: &str, values: &[Value<'_>]) -> Result<(), Failure> {
         match self {
             Self::Sqlite(_) => self.execute(sql, values).await.map(drop),
@@ -98,8 +101,8 @@ impl Sql<'_> {
         }
     }
 
-    /// Makes sure that a query is sent as soon as it is polled, so that no query which is pipelined
-    /// after it overtakes it.
+    /// Prepares a query in advance, so that it is sent on its first poll. Otherwise, a later query
+    /// in the same pipeline could overtake it.
     pub async fn prepare(&self, sql: &str) -> Result<(), Failure> {
         match self {
             Self::Sqlite(_) => Ok(()),
@@ -110,7 +113,7 @@ impl Sql<'_> {
         }
     }
 
-    /// Like [`Self::each`], and deferred like [`Self::defer`].
+    /// Like [`Self::each`], but deferred like [`Self::defer`].
     pub async fn defer_each(&self, sql: &str, rows: &[Vec<Value<'_>>]) -> Result<(), Failure> {
         match (self, rows) {
             (_, [row]) => self.defer(sql, row).await,
@@ -122,7 +125,7 @@ impl Sql<'_> {
         }
     }
 
-    /// Runs independent calls, which share their round trips to PostgreSQL.
+    /// Runs independent calls. On PostgreSQL, they are pipelined to save round trips.
     pub async fn pipelined<T>(
         &self,
         calls: Vec<impl Future<Output = Result<T, Failure>>>,
@@ -130,7 +133,9 @@ impl Sql<'_> {
         if self.dialect() == Dialect::Postgres {
             return futures_util::future::try_join_all(calls).await;
         }
-        // A join of many may yield, and SQLite's calls are polled only once.
+
+        // `try_join_all` may yield when it has many futures, but SQLite's futures are polled only
+        // once.
         let mut results = Vec::new();
         for call in calls {
             results.push(call.await?);
@@ -138,7 +143,7 @@ impl Sql<'_> {
         Ok(results)
     }
 
-    /// Runs statements without values.
+    /// Runs one or more statements that have no parameters.
     pub async fn batch(&self, sql: &str) -> Result<(), Failure> {
         match self {
             Self::Sqlite(connection) => {
@@ -148,7 +153,7 @@ impl Sql<'_> {
         }
     }
 
-    /// Shows a query's rows to `visit`, as long as it wants more.
+    /// Passes each row of a query to `visit`, until `visit` returns `false`.
     async fn visit(
         &self,
         sql: &str,
@@ -168,8 +173,8 @@ impl Sql<'_> {
         }
     }
 
-    /// Shows all rows of a query to `visit`, with one in memory at a time. It does not work behind
-    /// a pooler.
+    /// Passes all rows of a query to `visit`, with only one row in memory at a time. This does not
+    /// work behind a connection pooler such as PgBouncer.
     pub(crate) async fn scan(
         &self,
         sql: &str,
@@ -180,6 +185,7 @@ impl Sql<'_> {
                 .visit(sql, &[], &mut |row: &mut Row<'_>| visit(row).map(|()| true))
                 .await;
         };
+
         let mut rows = pin!(connection.stream(sql).await?);
         while let Some(row) = rows.try_next().await? {
             visit(&mut Row::Postgres { row: &row, next: 0 })?;
@@ -187,7 +193,8 @@ impl Sql<'_> {
         Ok(())
     }
 
-    /// A table's columns, each with its type in lower case; none if there is no such table.
+    /// Returns the name and lower-case type of each column of a table. The list is empty if the
+    /// table does not exist.
     pub(crate) async fn columns(&self, table: &str) -> Result<Vec<(String, String)>, Failure> {
         let query = match self.dialect() {
             Dialect::Sqlite => "SELECT name, lower(type) FROM pragma_table_info(?1) ORDER BY name",
@@ -200,82 +207,86 @@ impl Sql<'_> {
             .await
     }
 
-    /// All rows of a query. Fails if any row cannot be decoded.
+    /// Returns all rows of a query. Fails if any row cannot be decoded.
     pub async fn many<T: Send>(
         &self,
         sql: &str,
         values: &[Value<'_>],
-        read: Decode<T>,
+        decode: Decode<T>,
     ) -> Result<Vec<T>, Failure> {
-        let mut found = Vec::new();
-        self.visit(sql, values, &mut collecting(&mut found, read))
+        let mut items = Vec::new();
+        self.visit(sql, values, &mut collecting(&mut items, decode))
             .await?;
-        Ok(found)
+        Ok(items)
     }
 
-    /// Like [`Self::many`], for a decoder that captures something. It is compiled for each caller.
+    /// Like [`Self::many`], but accepts a closure as the decoder. The code is compiled separately
+    /// for each caller.
     pub async fn many_with<T: Send>(
         &self,
         sql: &str,
         values: &[Value<'_>],
-        read: impl Fn(&mut Row<'_>) -> Result<T, Failure> + Send,
+        decode: impl Fn(&mut Row<'_>) -> Result<T, Failure> + Send,
     ) -> Result<Vec<T>, Failure> {
-        let mut found = Vec::new();
-        self.visit(sql, values, &mut collecting(&mut found, read))
+        let mut items = Vec::new();
+        self.visit(sql, values, &mut collecting(&mut items, decode))
             .await?;
-        Ok(found)
+        Ok(items)
     }
 
-    /// Reads rows up to a byte budget, measured by `weight`, but at least one. PostgreSQL sends the
-    /// whole result, so its statement must limit the bytes itself.
+    /// Reads rows until their total size, measured by `row_bytes`, would exceed `bytes_max`. The
+    /// first row is always included. PostgreSQL sends the complete result at once, so there the
+    /// statement itself must enforce the limit.
     pub async fn within<T: Send>(
         &self,
         sql: &str,
         values: &[Value<'_>],
-        read: Decode<T>,
-        weight: fn(&T) -> usize,
+        decode: Decode<T>,
+        row_bytes: fn(&T) -> usize,
         bytes_max: usize,
     ) -> Result<Vec<T>, Failure> {
-        let is_limited = self.dialect() == Dialect::Sqlite;
-        let mut found = Vec::new();
+        let enforces_limit = self.dialect() == Dialect::Sqlite;
+        let mut items = Vec::new();
         let mut bytes = 0;
-        let mut keep = |row: &mut Row<'_>| {
-            let item = read(row)?;
-            bytes += weight(&item);
-            let is_wanted = !is_limited || found.is_empty() || bytes <= bytes_max;
-            if is_wanted {
-                found.push(item);
+
+        let mut collect_row = |row: &mut Row<'_>| {
+            let item = decode(row)?;
+            bytes += row_bytes(&item);
+            let fits = !enforces_limit || items.is_empty() || bytes <= bytes_max;
+            if fits {
+                items.push(item);
             }
-            Ok(is_wanted)
+            Ok(fits)
         };
-        self.visit(sql, values, &mut keep).await?;
-        Ok(found)
+
+        self.visit(sql, values, &mut collect_row).await?;
+        Ok(items)
     }
 
-    /// The first row of a query, if there is one.
+    /// Returns the first row of a query, if there is one.
     pub async fn optional<T: Send>(
         &self,
         sql: &str,
         values: &[Value<'_>],
-        read: Decode<T>,
+        decode: Decode<T>,
     ) -> Result<Option<T>, Failure> {
         let mut first = None;
-        let mut keep = |row: &mut Row<'_>| {
-            first.get_or_insert(read(row)?);
+        let mut collect_first_row = |row: &mut Row<'_>| {
+            first.get_or_insert(decode(row)?);
             Ok(true)
         };
-        self.visit(sql, values, &mut keep).await?;
+        self.visit(sql, values, &mut collect_first_row).await?;
         Ok(first)
     }
 
-    /// The first row of a query; `NotFound` if there is none.
+    /// Returns the first row of a query. Fails with `NotFound` if there is none.
     pub async fn one<T: Send>(
         &self,
         sql: &str,
         values: &[Value<'_>],
-        read: Decode<T>,
+        decode: Decode<T>,
     ) -> Result<T, Failure> {
-        self.optional(sql, values, read)
+        self.optional(sql, values, decode)
             .await?
             .ok_or(Failure::Refused(StoreError::NotFound))
     }
@@ -290,8 +301,8 @@ impl Sql<'_> {
         Ok(self.optional(sql, values, |_| Ok(())).await?.is_some())
     }
 
-    /// Locks the rows of a query before the next statement runs, and until the transaction ends. A
-    /// no-op in SQLite, which has a single writer.
+    /// Locks the rows of a query until the transaction ends. The locks are taken before the next
+    /// statement runs. This does nothing in SQLite, which has a single writer.
     pub async fn lock(&self, sql: &str, values: &[Value<'_>]) -> Result<(), Failure> {
         match self {
             Self::Sqlite(_) => Ok(()),
@@ -299,8 +310,9 @@ impl Sql<'_> {
         }
     }
 
-    /// Runs an `INSERT … VALUES`, `UPDATE` or `DELETE` for each row of values in one round trip,
-    /// and returns the number of changed rows. Except for inserts, no two may target the same row.
+    /// Runs an `INSERT … VALUES`, `UPDATE` or `DELETE` once for each entry of `rows`, in one round
+    /// trip, and returns the number of changed rows. Two entries must not update or delete the same
+    /// database row.
     pub async fn each(&self, sql: &str, rows: &[Vec<Value<'_>>]) -> Result<usize, Failure> {
         if let [row] = rows {
             self.execute(sql, row).await
@@ -309,7 +321,7 @@ impl Sql<'_> {
         }
     }
 
-    /// Like [`Self::each`], with the statement for many rows even if there is one.
+    /// Like [`Self::each`], but uses the multi-row form of the statement even for a single row.
     pub async fn each_of_list(&self, sql: &str, rows: &[Vec<Value<'_>>]) -> Result<usize, Failure> {
         match (self, rows) {
             (_, []) => Ok(0),
@@ -322,9 +334,9 @@ impl Sql<'_> {
         }
     }
 
-    /// Runs an `INSERT … ON CONFLICT … DO NOTHING` for each row, whose first value is its id, and
-    /// returns whether each was inserted. SQLite uses the change count, because `RETURNING` needs a
-    /// statement journal and takes 50% longer.
+    /// Runs an `INSERT … ON CONFLICT … DO NOTHING` for each row, and returns whether each row was
+    /// inserted. The first value of a row must be its id. SQLite uses the change count, because
+    /// `RETURNING` needs a statement journal and takes 50% longer.
     pub async fn each_new(
         &self,
         insert: &str,
@@ -338,14 +350,14 @@ impl Sql<'_> {
                 .collect();
         }
 
-        let read = |row: &mut Row<'_>| row.take::<[u8; 16]>();
-        let new = self
-            .each_returning(&format!("{insert} RETURNING id"), rows, read)
+        let decode = |row: &mut Row<'_>| row.take::<[u8; 16]>();
+        let inserted_ids = self
+            .each_returning(&format!("{insert} RETURNING id"), rows, decode)
             .await?;
-        let new: HashSet<[u8; 16]> = new.into_iter().collect();
+        let inserted_ids: HashSet<[u8; 16]> = inserted_ids.into_iter().collect();
         Ok(rows
             .iter()
-            .map(|row| matches!(row.first(), Some(Value::Id(id)) if new.contains(id)))
+            .map(|row| matches!(row.first(), Some(Value::Id(id)) if inserted_ids.contains(id)))
             .collect())
     }
 
@@ -354,12 +366,12 @@ impl Sql<'_> {
         &self,
         sql: &str,
         rows: &[Vec<Value<'_>>],
-        read: Decode<T>,
+        decode: Decode<T>,
     ) -> Result<Vec<T>, Failure> {
-        let mut found = Vec::new();
-        self.visit_each(sql, rows, &mut collecting(&mut found, read))
+        let mut items = Vec::new();
+        self.visit_each(sql, rows, &mut collecting(&mut items, decode))
             .await?;
-        Ok(found)
+        Ok(items)
     }
 
     async fn visit_each(
@@ -387,13 +399,13 @@ impl Sql<'_> {
     }
 }
 
-/// A visitor that adds every row to `found`.
+/// Returns a visitor that decodes every row and adds it to `items`.
 fn collecting<T>(
-    found: &mut Vec<T>,
-    read: impl Fn(&mut Row<'_>) -> Result<T, Failure>,
+    items: &mut Vec<T>,
+    decode: impl Fn(&mut Row<'_>) -> Result<T, Failure>,
 ) -> impl FnMut(&mut Row<'_>) -> Result<bool, Failure> {
     move |row| {
-        found.push(read(row)?);
+        items.push(decode(row)?);
         Ok(true)
     }
 }

@@ -12,38 +12,40 @@ where
     i64::try_from(number).unwrap_or(i64::MAX)
 }
 
-/// Rows to fetch for a page: the extra one shows whether another page follows.
+/// Returns the number of rows to fetch for a page. One extra row reveals whether another page
+/// follows.
 #[must_use]
 pub fn page_rows(request: &PageRequest) -> i64 {
     whole(request.limit).saturating_add(1)
 }
 
-/// Newest first: ids below the cursor.
+/// Returns the exclusive upper bound of the ids on a page that lists the newest rows first.
 #[must_use]
 pub fn before(request: &PageRequest) -> [u8; 16] {
     request.after.unwrap_or([0xFF; 16])
 }
 
-/// Turns the rows that [`page_rows`] asked for into a page.
+/// Builds a page from the result of a query that was limited to [`page_rows`] rows.
 pub fn page<T>(
     mut items: Vec<T>,
     limit: usize,
     total: u64,
     id: impl Fn(&T) -> [u8; 16],
 ) -> Page<T> {
-    let more = items.len() > limit;
+    let has_more = items.len() > limit;
     items.truncate(limit);
-    let next = if more { items.last().map(id) } else { None };
+    let next = if has_more { items.last().map(id) } else { None };
     Page { items, total, next }
 }
 
-/// A query that counts up to [`COUNTED_MAX`] rows; `rows` is the text after `FROM`.
+/// Returns a query that counts up to [`COUNTED_MAX`] rows. `rows` is the SQL text after `FROM`.
 #[must_use]
 pub fn counting(rows: &str) -> String {
     format!("SELECT count(*) FROM (SELECT 1 FROM {rows} LIMIT {COUNTED_MAX}) AS counted")
 }
 
-/// The list of ids `?1` as the table `wanted`, with the column `value`.
+/// Returns SQL that presents the list of ids in `?1` as a table named `wanted`, with the column
+/// `value`.
 #[must_use]
 pub const fn listed_ids(dialect: Dialect) -> &'static str {
     match dialect {
@@ -52,13 +54,14 @@ pub const fn listed_ids(dialect: Dialect) -> &'static str {
     }
 }
 
-/// Encodes a seq as a list cursor.
+/// Encodes a sequence number as a pagination cursor.
 #[must_use]
 pub fn place_bytes(seq: u64) -> [u8; 16] {
     u128::from(seq).to_be_bytes()
 }
 
-/// Newest first: seqs below the cursor.
+/// Returns the exclusive upper bound of the sequence numbers on a page that lists the newest rows
+/// first.
 #[must_use]
 pub fn place_after(request: &PageRequest) -> i64 {
     request
@@ -66,7 +69,7 @@ pub fn place_after(request: &PageRequest) -> i64 {
         .map_or(i64::MAX, |after| whole(u128::from_be_bytes(after)))
 }
 
-/// The parameter list `?1, ?2, …`, with one entry per column.
+/// Returns the placeholders `?1, ?2, …`, one for each of the comma-separated `columns`.
 #[must_use]
 pub fn marks(columns: &str) -> String {
     let numbers = 1..=columns.split(',').count();

@@ -1,4 +1,4 @@
-//! Rows of a query, read column by column.
+//! Reads the rows of a query result column by column, in the same way for both databases.
 
 use muster_actors::ports::store::StoreError;
 use muster_protocol::agents::account::SecretHash;
@@ -16,7 +16,7 @@ use super::Failure;
 use super::Value;
 use crate::damage::{Damage, is_json};
 
-/// A row, and which column is read next.
+/// A result row, with the index of the next column to read.
 pub enum Row<'r> {
     Sqlite {
         row: &'r rusqlite::Row<'r>,
@@ -62,8 +62,9 @@ impl<'r> Cell<'r> {
         }
     }
 
-    /// Deserializes JSON, or reports the `damage` and returns `None` if it is no JSON. JSON of
-    /// another form fails, since a newer node may have written it.
+    /// Deserializes the cell as JSON. If the cell is not valid JSON, this reports `damage` and
+    /// returns `None`. Valid JSON with an unexpected structure is an error instead, because a newer
+    /// node may have written it.
     pub(crate) fn document_unless<T: DeserializeOwned>(
         self,
         damage: Damage,
@@ -78,8 +79,8 @@ impl<'r> Cell<'r> {
         }
     }
 
-    /// JSON that is passed on, or `None` for NULL. If it is no JSON, reports the `damage` and
-    /// returns the `substitute`.
+    /// Returns the cell as raw JSON, or `None` for NULL. If the cell is not valid JSON, this
+    /// reports `damage` and returns `substitute`.
     pub(crate) fn json_or(self, substitute: &'static str, damage: Damage) -> Option<Json> {
         if matches!(self, Self::Null) || is_json(self.bytes()) {
             return Json::from_cell(self);
@@ -88,7 +89,7 @@ impl<'r> Cell<'r> {
         Some(Json::from_trusted_bytes(substitute.into()))
     }
 
-    /// Fails on a type mismatch.
+    /// Converts the cell to `T`. Fails on a type mismatch.
     pub fn get<T: Column<'r>>(self) -> Result<T, Failure> {
         T::from_cell(self).ok_or_else(broken)
     }
@@ -128,7 +129,8 @@ impl<'r> FromSql<'r> for Cell<'r> {
     }
 }
 
-/// The error for a row that cannot be decoded, and has no substitute.
+/// Reports a damaged row, and returns the error for it. This is for rows that cannot be decoded and
+/// have no fallback value.
 #[must_use]
 pub fn broken() -> Failure {
     Damage::somewhere_in("an unknown table").report();
@@ -137,7 +139,7 @@ pub fn broken() -> Failure {
 }
 
 impl<'r> Row<'r> {
-    /// The next column, not yet converted.
+    /// Returns the next column without converting it.
     pub fn cell(&mut self) -> Result<Cell<'r>, Failure> {
         match self {
             Self::Sqlite { row, next } => {
@@ -166,7 +168,8 @@ impl<'r> Row<'r> {
         self.cell()?.get()
     }
 
-    /// Reads the next column as a name. Fails if `parse` does not recognise it.
+    /// Reads the next column as text and parses it, typically into an enum. Fails if `parse`
+    /// returns `None`.
     pub fn named<T>(&mut self, parse: impl FnOnce(&str) -> Option<T>) -> Result<T, Failure> {
         parse(self.take()?).ok_or_else(broken)
     }
@@ -179,7 +182,7 @@ impl<'r> Row<'r> {
 
 /// A type that can be read from a column.
 pub trait Column<'r>: Sized {
-    /// `None` on a type mismatch.
+    /// Returns `None` on a type mismatch.
     fn from_cell(cell: Cell<'r>) -> Option<Self>;
 }
 
@@ -203,7 +206,7 @@ impl Column<'_> for i64 {
     }
 }
 
-macro_rules! numbers {
+macro_rules! impl_column_for_integers {
     ($($number:ty),*) => {
         $(
             impl Column<'_> for $number {
@@ -214,7 +217,7 @@ macro_rules! numbers {
         )*
     };
 }
-numbers!(u64, usize, u32, u16, i16, u8);
+impl_column_for_integers!(u64, usize, u32, u16, i16, u8);
 
 impl Column<'_> for bool {
     fn from_cell(cell: Cell<'_>) -> Option<Self> {
@@ -233,8 +236,8 @@ impl Column<'_> for f64 {
     }
 }
 
-/// Also reads `bytea`, in which PostgreSQL stores agents' text because its `text` cannot hold
-/// U+0000.
+/// This also reads `bytea`. Text from agents is stored in that type, because PostgreSQL's `text`
+/// cannot contain U+0000.
 impl<'r> Column<'r> for &'r str {
     fn from_cell(cell: Cell<'r>) -> Option<Self> {
         match cell {

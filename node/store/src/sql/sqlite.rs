@@ -6,8 +6,8 @@ use rusqlite::Connection;
 
 use super::{Failure, Row, Value, Visit};
 
-/// A SQLite connection. The lock is reentrant: a thread holds it for a whole call, and again for
-/// each statement.
+/// A SQLite connection. The lock is reentrant, because a thread locks the connection for a complete
+/// store call and then again for each statement.
 pub struct Embedded(ReentrantMutex<Connection>);
 
 impl Embedded {
@@ -25,7 +25,7 @@ impl Embedded {
         self.0.get_mut()
     }
 
-    /// Runs a statement; returns the number of changed rows.
+    /// Runs a statement and returns the number of changed rows.
     pub(crate) fn execute(&self, sql: &str, values: &[Value<'_>]) -> Result<usize, Failure> {
         let connection = self.lock();
         let mut statement = connection.prepare_cached(sql).map_err(sql_error)?;
@@ -47,7 +47,7 @@ impl Embedded {
             .sum()
     }
 
-    /// Shows a query's rows to `visit`, as long as it wants more.
+    /// Passes each row of a query to `visit`, until `visit` returns `false`.
     pub(super) fn visit(
         &self,
         sql: &str,
@@ -56,11 +56,11 @@ impl Embedded {
     ) -> Result<(), Failure> {
         let connection = self.lock();
         let mut statement = connection.prepare_cached(sql).map_err(sql_error)?;
-        let mut found = statement
+        let mut rows = statement
             .query(rusqlite::params_from_iter(values))
             .map_err(sql_error)?;
 
-        while let Some(row) = found.next().map_err(sql_error)? {
+        while let Some(row) = rows.next().map_err(sql_error)? {
             if !visit(&mut Row::Sqlite { row, next: 0 })? {
                 break;
             }
@@ -69,7 +69,7 @@ impl Embedded {
     }
 }
 
-/// Runs a statement without values, compiled once.
+/// Runs a statement that has no parameters, and caches its compiled form.
 pub(crate) fn execute(connection: &Connection, sql: &str) -> StoreResult<()> {
     connection
         .prepare_cached(sql)

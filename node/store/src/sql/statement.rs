@@ -1,4 +1,4 @@
-//! Adapts one SQL text to each database.
+//! Translates SQL statements into the syntax of each database.
 //!
 //! Statements are written for PostgreSQL, with `?1` for the first parameter. For SQLite, casts and
 //! lock clauses are removed, functions are renamed and lists become `rarray`. For PostgreSQL,
@@ -10,7 +10,7 @@ use std::sync::{Arc, LazyLock};
 use muster_actors::runtime::cache::Cache;
 use tokio_postgres::types::Type;
 
-/// Bound on cached translations; more than the store has statements.
+/// The capacity of each translation cache. It exceeds the number of statements in the store.
 const KEPT_MAX: usize = 4_096;
 
 type Translations = LazyLock<Cache<String, Arc<str>>>;
@@ -19,11 +19,11 @@ static SQLITE: Translations = LazyLock::new(|| Cache::new(KEPT_MAX));
 static POSTGRES: Translations = LazyLock::new(|| Cache::new(KEPT_MAX));
 static ROWS: Translations = LazyLock::new(|| Cache::new(KEPT_MAX));
 
-fn kept(kept: &Translations, sql: &str, make: impl FnOnce(&str) -> String) -> Arc<str> {
-    kept.get(sql).unwrap_or_else(|| {
-        let made: Arc<str> = make(sql).into();
-        kept.insert(sql.to_owned(), made.clone());
-        made
+fn kept(cache: &Translations, sql: &str, translate: impl FnOnce(&str) -> String) -> Arc<str> {
+    cache.get(sql).unwrap_or_else(|| {
+        let translated: Arc<str> = translate(sql).into();
+        cache.insert(sql.to_owned(), translated.clone());
+        translated
     })
 }
 
@@ -37,11 +37,12 @@ pub fn for_postgres(sql: &str) -> Arc<str> {
     })
 }
 
-/// Rewrites a statement for PostgreSQL to take many rows, as one array of each of `types`.
+/// Rewrites a single-row statement into a PostgreSQL statement that handles many rows. Each
+/// parameter becomes an array of the corresponding type in `types`.
 ///
-/// `key IN (?1)` becomes a condition that cannot be hashed or merged, so under `Plans::ByKey` each
-/// row is looked up by its key. With `key = ?1` the planner may read the whole index of a table
-/// that it believes to be empty.
+/// `key IN (?1)` is rewritten to a condition that cannot use a hash join or merge join, so under
+/// `PlanningMode::ByKey` each row is looked up by its key. With `key = ?1`, the planner may instead
+/// scan the entire index of a table that it believes to be empty.
 pub fn for_rows(sql: &str, types: &[Type]) -> Arc<str> {
     kept(&ROWS, sql, |sql| rows_text(sql, types))
 }
@@ -51,10 +52,10 @@ pub fn renumbered(sql: &str, offset: usize) -> String {
     let mut parts = sql.split('$');
     let mut text = parts.next().unwrap_or_default().to_owned();
     for part in parts {
-        let rest = part.trim_start_matches(|letter: char| letter.is_ascii_digit());
+        let rest = part.trim_start_matches(|character: char| character.is_ascii_digit());
         let number: usize = part[..part.len() - rest.len()].parse().unwrap_or(0);
         // Writing into a String cannot fail.
-        let _written = write!(text, "${}{rest}", number + offset);
+        let _ = write!(text, "${}{rest}", number + offset);
     }
     text
 }
@@ -70,16 +71,16 @@ const IN_SQLITE: &[(&str, &str)] = &[
     // SQLite matches the conditions of partial indexes literally.
     ("= true", "= 1"),
     ("= false", "= 0"),
-    // SQLite plans with the value of a bare parameter here, and so compiles the statement again for
-    // every call.
+    // If the limit is a bare parameter, SQLite uses its value for planning, and therefore
+    // recompiles the statement for every call.
     ("LIMIT ?", "LIMIT 0 + ?"),
 ];
 
 fn sqlite_text(sql: &str) -> String {
     let text = without_arrays(&without_locks(&without_casts(&on_one_line(sql))));
-    IN_SQLITE
-        .iter()
-        .fold(text, |text, (there, here)| text.replace(there, here))
+    IN_SQLITE.iter().fold(text, |text, (postgres, sqlite)| {
+        text.replace(postgres, sqlite)
+    })
 }
 
 /// Collapses whitespace to single spaces.
@@ -87,8 +88,8 @@ fn on_one_line(sql: &str) -> String {
     sql.split_whitespace().collect::<Vec<_>>().join(" ")
 }
 
-fn is_word(letter: char) -> bool {
-    letter.is_ascii_alphanumeric() || letter == '_'
+fn is_word(character: char) -> bool {
+    character.is_ascii_alphanumeric() || character == '_'
 }
 
 /// Removes casts such as `::bigint` and `::uuid[]`.
@@ -113,8 +114,8 @@ fn without_locks(sql: &str) -> String {
             text.push_str(part);
             continue;
         };
-        if let Some(of) = rest.strip_prefix(" OF ") {
-            rest = of.trim_start_matches(is_word);
+        if let Some(table_onward) = rest.strip_prefix(" OF ") {
+            rest = table_onward.trim_start_matches(is_word);
         }
         text.push_str(rest.strip_prefix(" SKIP LOCKED").unwrap_or(rest));
     }
@@ -127,11 +128,11 @@ fn without_arrays(sql: &str) -> String {
     let Some((before, rest)) = sql.split_once("= ANY(ARRAY(") else {
         return sql.to_owned();
     };
-    let (query, then) = rest.split_at(end_of_list(rest));
+    let (query, after) = rest.split_at(end_of_list(rest));
     format!(
         "{before}IN ({}{}",
         without_arrays(query),
-        without_arrays(&then[1..])
+        without_arrays(&after[1..])
     )
 }
 
@@ -139,7 +140,9 @@ fn without_arrays(sql: &str) -> String {
 fn without_hints(sql: &str) -> String {
     let mut parts = sql.split(" INDEXED BY ");
     let mut text = parts.next().unwrap_or_default().to_owned();
-    parts.for_each(|part| text.push_str(part.trim_start_matches(is_word)));
+    for part in parts {
+        text.push_str(part.trim_start_matches(is_word));
+    }
     text
 }
 
@@ -155,16 +158,16 @@ fn rows_text(sql: &str, types: &[Type]) -> String {
         let comma = if index == 0 { "" } else { ", " };
         let number = index + 1;
         // Writing into a String cannot fail.
-        let _written = write!(arrays, "{comma}${number}::{}[]", kind.name());
-        let _written = write!(names, "{comma}c{number}");
+        let _ = write!(arrays, "{comma}${number}::{}[]", kind.name());
+        let _ = write!(names, "{comma}c{number}");
     }
 
     let sql = with_marks(&without_hints(&on_one_line(sql)), "x.c");
     if let Some((into, rest)) = sql.split_once(" VALUES (") {
-        let (values, then) = rest.split_at(end_of_list(rest));
+        let (values, after) = rest.split_at(end_of_list(rest));
         return format!(
             "{into} SELECT {values} FROM unnest({arrays}) AS x ({names}){}",
-            &then[1..]
+            &after[1..]
         );
     }
 
@@ -178,11 +181,11 @@ fn rows_text(sql: &str, types: &[Type]) -> String {
     format!("{before} {from} unnest({arrays}) AS x ({names}){condition}")
 }
 
-/// The offset of the bracket that closes one opened before `text`.
+/// Returns the offset of the parenthesis that closes one which was opened just before `text`.
 fn end_of_list(text: &str) -> usize {
     let mut depth = 1;
-    let end = text.char_indices().find(|(_, letter)| {
-        match letter {
+    let end = text.char_indices().find(|(_, character)| {
+        match character {
             '(' => depth += 1,
             ')' => depth -= 1,
             _ => {}
@@ -192,15 +195,15 @@ fn end_of_list(text: &str) -> usize {
     end.map_or(text.len() - 1, |(at, _)| at)
 }
 
-/// The offset of the top-level `WHERE` clause.
+/// Returns the offset of the top-level `WHERE` clause, or the length of `sql` if there is none.
 fn condition_at(sql: &str) -> usize {
-    let depth = |at: usize| {
+    let is_top_level = |at: usize| {
         let before = &sql[..at];
         before.matches('(').count() == before.matches(')').count()
     };
     sql.match_indices(" WHERE ")
         .map(|(at, _)| at)
-        .find(|at| depth(*at))
+        .find(|at| is_top_level(*at))
         .unwrap_or(sql.len())
 }
 

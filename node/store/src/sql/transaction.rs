@@ -1,8 +1,8 @@
-//! The statements of one store call, behind a box.
+//! Erases the type of a transaction's code and of its result.
 //!
-//! The engines run every transaction through the same code: retries, timeouts and group commits.
-//! That code is compiled once, because it sees neither the type of the statements nor that of their
-//! result.
+//! Each database backend runs all transactions through the same code for retries, timeouts and
+//! group commits. Because the types are erased, that code is compiled once instead of once for each
+//! transaction.
 
 use std::any::Any;
 use std::future::Future;
@@ -16,10 +16,11 @@ use muster_actors::ports::store::{StoreError, StoreResult};
 use super::sqlite::Embedded;
 use super::{Failure, Sql};
 
-/// Makes a [`Transaction`] of `|sql| statements`, which own what they capture and may be run again.
+/// Builds a [`Transaction`] from `|sql| statements`. The statements own the values that they
+/// capture, and may run more than once.
 ///
-/// It is a macro because only code that knows an async closure's type can tell that the closure's
-/// future is `Send`.
+/// This is a macro because the compiler can prove that an async closure's future is `Send` only
+/// where the closure's concrete type is known.
 macro_rules! transaction {
     (|$sql:ident| $statements:expr) => {
         $crate::sql::Transaction::new(
@@ -30,14 +31,14 @@ macro_rules! transaction {
 }
 pub(crate) use transaction;
 
-/// A transaction's result as the engines see it.
+/// The type-erased result of a transaction.
 pub(crate) type Output = Box<dyn Any + Send>;
 
 type Running<'a, T> = BoxFuture<'a, Result<T, Failure>>;
 
 type Call<F, T> = for<'a> fn(&'a F, &'a Sql<'a>) -> Running<'a, T>;
 
-/// Statements whose result is a `T`.
+/// A transaction whose result is a `T`.
 pub(crate) struct Transaction<T> {
     pub statements: Statements,
     output: PhantomData<fn() -> T>,
@@ -55,7 +56,7 @@ impl<T: Send + 'static> Transaction<T> {
     }
 }
 
-/// A transaction as the engines see it.
+/// The type-erased code of a transaction.
 pub(crate) struct Statements(Box<dyn Run>);
 
 impl Statements {
@@ -79,6 +80,7 @@ impl<F: Send + Sync, T: Send + 'static> Run for (F, Call<F, T>) {
     }
 }
 
+/// Wraps a transaction's future, and boxes its result.
 struct BoxOutput<'a, T>(Running<'a, T>);
 
 impl<T: Send + 'static> Future for BoxOutput<'_, T> {
@@ -92,10 +94,10 @@ impl<T: Send + 'static> Future for BoxOutput<'_, T> {
     }
 }
 
-/// An engine's run of some [`Statements`].
+/// The future of a database backend that is running a type-erased transaction.
 pub(crate) type Execution<'a> = BoxFuture<'a, StoreResult<Output>>;
 
-/// The execution of a `Transaction<T>`, which gives its result that type again.
+/// Wraps the execution of a `Transaction<T>`, and downcasts its result back to `T`.
 #[must_use]
 pub(crate) struct Typed<'a, T>(Execution<'a>, PhantomData<fn() -> T>);
 
@@ -124,7 +126,8 @@ impl<T: 'static> Future for Typed<'_, T> {
     }
 }
 
-/// Polls a future over the embedded store once; such a future never waits.
+/// Runs a future that uses only the SQLite store. Such a future never waits, so one poll completes
+/// it.
 pub fn ready<T>(future: impl Future<Output = Result<T, Failure>>) -> StoreResult<T> {
     match std::pin::pin!(future).poll(&mut Context::from_waker(Waker::noop())) {
         Poll::Ready(result) => result.map_err(StoreError::from),

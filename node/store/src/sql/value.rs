@@ -11,8 +11,8 @@ use rusqlite::types::{ToSqlOutput, ValueRef};
 use tokio_postgres::types::private::BytesMut;
 use tokio_postgres::types::{IsNull, ToSql, Type, to_sql_checked};
 
-/// A statement parameter. In PostgreSQL it is converted to the column's type: a narrower number, or
-/// bytes for text.
+/// A statement parameter. For PostgreSQL, the value is converted to the column's type if necessary,
+/// for example to a narrower integer or from text to bytes.
 #[derive(Clone, Debug)]
 pub enum Value<'a> {
     Null,
@@ -28,7 +28,7 @@ pub enum Value<'a> {
     Ints(Vec<i64>),
     /// Strings, for `= ANY(?1)`.
     Texts(Vec<&'a str>),
-    /// One column of many rows, for a multi-row statement.
+    /// All rows of a multi-row statement, and the index of the column to send as an array.
     Column(&'a [Vec<Self>], usize),
 }
 
@@ -46,7 +46,7 @@ impl From<[u8; 16]> for Value<'_> {
     }
 }
 
-macro_rules! numbers {
+macro_rules! impl_value_from_integers {
     ($($number:ty),*) => {
         $(
             impl From<$number> for Value<'_> {
@@ -57,11 +57,11 @@ macro_rules! numbers {
         )*
     };
 }
-numbers!(i64, u64, usize, u32, u16, i16, u8);
+impl_value_from_integers!(i64, u64, usize, u32, u16, i16, u8);
 
 impl From<bool> for Value<'_> {
-    fn from(yes: bool) -> Self {
-        Self::Bool(yes)
+    fn from(flag: bool) -> Self {
+        Self::Bool(flag)
     }
 }
 
@@ -167,7 +167,7 @@ impl rusqlite::ToSql for Value<'_> {
             Self::Null | Self::Column(..) => ValueRef::Null,
             Self::Int(number) => ValueRef::Integer(*number),
             Self::Real(number) => ValueRef::Real(*number),
-            Self::Bool(yes) => ValueRef::Integer(i64::from(*yes)),
+            Self::Bool(flag) => ValueRef::Integer(i64::from(*flag)),
             Self::Text(text) => ValueRef::Text(text.as_bytes()),
             Self::Bytes(bytes) => ValueRef::Blob(bytes),
             Self::Id(id) => ValueRef::Blob(id),
@@ -222,7 +222,7 @@ impl ToSql for Value<'_> {
                 _ => Err(format!("cannot write an integer to a column of type {kind}").into()),
             },
             Self::Real(number) => number.to_sql(kind, out),
-            Self::Bool(yes) => yes.to_sql(kind, out),
+            Self::Bool(flag) => flag.to_sql(kind, out),
             Self::Text(text) if *kind == Type::BYTEA => text.as_bytes().to_sql(kind, out),
             Self::Text(text) => text.to_sql(kind, out),
             Self::Bytes(bytes) => (&**bytes).to_sql(kind, out),

@@ -1,19 +1,20 @@
-//! Writes to several tables that PostgreSQL gets as one statement.
+//! Combines writes to several tables into one PostgreSQL statement, which saves round trips.
 
 use muster_actors::ports::store::StoreError;
 
 use super::postgres::lease::Lease;
 use super::{Decode, Failure, Sql, Value, collecting, for_rows, statement, value, visit_postgres};
 
-/// Statements with their rows. None may read what another writes, and no two rows may change the
-/// same stored row.
+/// A list of statements, each with its rows of parameters. A statement must not read data that
+/// another one writes, and no database row may be changed twice.
 #[derive(Default)]
 pub struct Writes<'a> {
     statements: Vec<(&'static str, Vec<Vec<Value<'a>>>)>,
 }
 
 impl<'a> Writes<'a> {
-    /// Adds a statement as for [`Sql::each`]. SQLite runs them in this order.
+    /// Adds a statement, with the same arguments as [`Sql::each`]. SQLite runs the statements in
+    /// the order in which they were added.
     pub fn add(&mut self, statement: &'static str, rows: impl IntoIterator<Item = Vec<Value<'a>>>) {
         let rows: Vec<_> = rows.into_iter().collect();
         if !rows.is_empty() {
@@ -26,8 +27,8 @@ impl<'a> Writes<'a> {
         self.run_if(sql, None).await
     }
 
-    /// Like [`Self::run`]. The transaction fails with `Conflict` unless the condition holds, which
-    /// may use the value as `?1`.
+    /// Like [`Self::run`], but the transaction fails with `Conflict` unless a condition is true.
+    /// `required` is the SQL condition and the value of its parameter `?1`.
     pub async fn run_if(
         &self,
         sql: &Sql<'_>,
@@ -39,19 +40,21 @@ impl<'a> Writes<'a> {
 
         let Sql::Postgres(connection) = sql else {
             self.run_each(sql).await?;
-            return match required {
-                Some((condition, value))
-                    if !sql
-                        .exists(&format!("SELECT 1 WHERE {condition}"), &[value.into()])
-                        .await? =>
-                {
-                    Err(StoreError::Conflict.into())
-                }
-                _ => Ok(()),
+            let Some((condition, value)) = required else {
+                return Ok(());
+            };
+
+            let is_met = sql
+                .exists(&format!("SELECT 1 WHERE {condition}"), &[value.into()])
+                .await?;
+            return if is_met {
+                Ok(())
+            } else {
+                Err(StoreError::Conflict.into())
             };
         };
 
-        let (with, mut values) = self.combined(connection).await?;
+        let (with_clause, mut values) = self.combined(connection).await?;
         let check = required.map_or("1".into(), |(condition, _)| {
             format!(
                 "muster_require({})",
@@ -61,12 +64,15 @@ impl<'a> Writes<'a> {
 
         values.extend(required.map(|(_, value)| Value::from(value)));
         connection
-            .defer(&format!("{with} SELECT {check}"), &value::borrowed(&values))
+            .defer(
+                &format!("{with_clause} SELECT {check}"),
+                &value::borrowed(&values),
+            )
             .await
     }
 
-    /// Runs the writes together with a query for one row, without parameters. `None` if there is
-    /// nothing to write.
+    /// Runs the writes together with a query that has no parameters and returns one row. Returns
+    /// `None` without running the query if there is nothing to write.
     pub async fn run_with<T: Send>(
         &self,
         sql: &Sql<'_>,
@@ -81,9 +87,9 @@ impl<'a> Writes<'a> {
             return sql.optional(query, &[], read).await;
         };
 
-        let (with, values) = self.combined(connection).await?;
+        let (with_clause, values) = self.combined(connection).await?;
         let rows = connection
-            .query(&format!("{with} {query}"), &value::borrowed(&values))
+            .query(&format!("{with_clause} {query}"), &value::borrowed(&values))
             .await?;
         let mut found = Vec::new();
         visit_postgres(&rows, &mut collecting(&mut found, read))?;
@@ -97,15 +103,15 @@ impl<'a> Writes<'a> {
         Ok(())
     }
 
-    /// The statements as a `WITH` clause, and its values.
+    /// Returns the statements as one `WITH` clause, together with its parameters.
     async fn combined(&self, connection: &Lease) -> Result<(String, Vec<Value<'_>>), Failure> {
-        // One form for all, because each combination is a statement that the connection keeps
-        // prepared.
-        let has_lists = self.statements.iter().any(|(_, rows)| rows.len() > 1);
+        // Either all statements use the multi-row form or none does. Each combination would
+        // otherwise be one more prepared statement on the connection.
+        let is_multi_row = self.statements.iter().any(|(_, rows)| rows.len() > 1);
         let mut parts = Vec::new();
         let mut values = Vec::new();
         for (statement, rows) in &self.statements {
-            let (text, own_values) = if has_lists {
+            let (text, own_values) = if is_multi_row {
                 for_rows(connection, statement, rows).await?
             } else {
                 (statement::for_postgres(statement), rows.concat())

@@ -1,10 +1,11 @@
-//! Backup and restore of the embedded store. A backup is one SQLite file, not an archive, so
-//! standard tools can open and check it and it is written only once. An extra table holds the
-//! figures database in pieces.
+//! Backs up and restores the embedded store. A backup is one SQLite file rather than an archive, so
+//! standard tools can open and check it, and the data is written only once. An extra table contains
+//! the analytics database, split into pieces.
 //!
-//! `VACUUM INTO` reads in one transaction, so the node keeps running and everything acknowledged
-//! before is included. SQLite's incremental backup restarts on every write by another process and
-//! would never finish beside a busy node. The file gets its name once it is complete and on disk.
+//! `VACUUM INTO` reads in one transaction, so the node can continue to run, and the backup includes
+//! every write that was acknowledged before it began. SQLite's incremental backup API is not used,
+//! because it restarts whenever another process writes and would never finish on a busy node. The
+//! backup is renamed to its final name once it is complete and synced to disk.
 
 use std::fs::File;
 use std::io::{Error, Seek, SeekFrom, Write};
@@ -20,23 +21,23 @@ use super::folder::{self, COPIED, FIGURES, LOCK, STORE};
 use crate::migrations;
 use crate::sql::sqlite::sql_error;
 
-/// Tells the next node that starts to recover from a restore. `?1` is the time in milliseconds, as
-/// big-endian bytes.
+/// Marks the store as restored, so that the next node to start runs the recovery. `?1` is the time
+/// in milliseconds, as big-endian bytes.
 pub(crate) const MARK_RESTORED: &str = "INSERT INTO meta (key, value) VALUES ('restored_at', ?1) ON CONFLICT (key) DO UPDATE SET value = ?1";
 
 /// The analytics database is stored in pieces of this size.
 const PIECE_BYTES: usize = 1024 * 1024;
 
-fn failed<'a>(what: &'a str, path: &'a Path) -> impl FnOnce(Error) -> StoreError + 'a {
-    move |error| StoreError::Unavailable(format!("cannot {what} {}: {error}", path.display()))
+fn failed<'a>(action: &'a str, path: &'a Path) -> impl FnOnce(Error) -> StoreError + 'a {
+    move |error| StoreError::Unavailable(format!("cannot {action} {}: {error}", path.display()))
 }
 
 fn refused(problem: String) -> StoreError {
     StoreError::Unavailable(problem)
 }
 
-/// The error's message without the "unavailable" prefix, which suits a node's store but not a file
-/// named by the operator.
+/// Returns the error's message without the "unavailable" prefix, which would be misleading for a
+/// file that the operator has specified.
 pub fn problem(error: StoreError) -> String {
     match error {
         StoreError::Unavailable(problem) => problem,
@@ -45,9 +46,9 @@ pub fn problem(error: StoreError) -> String {
 }
 
 /// The path with a suffix appended.
-fn beside(path: &Path, end: &str) -> PathBuf {
+fn beside(path: &Path, suffix: &str) -> PathBuf {
     let mut name = path.as_os_str().to_owned();
-    name.push(end);
+    name.push(suffix);
     name.into()
 }
 
@@ -56,8 +57,8 @@ pub(crate) fn is_full(path: &Path) -> bool {
     path.metadata().is_ok_and(|file| file.len() > 0)
 }
 
-/// Backs up a folder's store to a file. Fails if there is no store, the file exists and `replace`
-/// is not set, or it cannot be written completely.
+/// Backs up a folder's store to a file. Fails if there is no store, if the file exists and
+/// `replace` is not set, or if the file cannot be written completely.
 pub fn back_up(folder: &Path, file: &Path, replace: bool) -> StoreResult<()> {
     let store = folder.join(STORE);
     if !is_full(&store) {
@@ -85,9 +86,9 @@ pub fn back_up(folder: &Path, file: &Path, replace: bool) -> StoreResult<()> {
     let partial = Partial::of(file)?;
     copy(&store, &partial.path)?;
     if is_full(&folder.join(FIGURES)) {
-        let figures = Partial::new(beside(file, ".figures.partial"))?;
-        copy(&folder.join(FIGURES), &figures.path)?;
-        take_in(&partial.path, &figures.path)?;
+        let analytics = Partial::new(beside(file, ".figures.partial"))?;
+        copy(&folder.join(FIGURES), &analytics.path)?;
+        take_in(&partial.path, &analytics.path)?;
     }
 
     check(&partial.path)?;
@@ -98,17 +99,18 @@ fn same_file(one: &Path, other: &Path) -> bool {
     matches!((one.canonicalize(), other.canonicalize()), (Ok(one), Ok(other)) if one == other)
 }
 
-/// A file being written. It is deleted on drop unless completed.
+/// A temporary file that is renamed once it is complete. It is deleted if it is dropped before
+/// then.
 pub(crate) struct Partial {
     pub path: PathBuf,
     file: File,
-    /// Prevents two processes from writing the same file. It is a file of its own, because on NFS
-    /// and macOS a lock on the database would also shut out SQLite.
+    /// Prevents two processes from writing the same file. The lock is a separate file, because on
+    /// NFS and macOS a lock on the database would also block SQLite.
     _lock: File,
 }
 
 impl Partial {
-    /// The file that is to become `file`.
+    /// Creates the temporary file that will be renamed to `file`.
     pub fn of(file: &Path) -> StoreResult<Self> {
         Self::new(beside(file, ".partial"))
     }
@@ -148,8 +150,8 @@ impl Partial {
 impl Drop for Partial {
     fn drop(&mut self) {
         // A completed file has been renamed, so this does not remove it.
-        let _renamed = std::fs::remove_file(&self.path);
-        let _gone = std::fs::remove_file(beside(&self.path, ".lock"));
+        let _ = std::fs::remove_file(&self.path);
+        let _ = std::fs::remove_file(beside(&self.path, ".lock"));
     }
 }
 
@@ -170,7 +172,7 @@ fn copy(from: &Path, to: &Path) -> StoreResult<()> {
     Ok(())
 }
 
-/// Puts a file into a table of a backup, in pieces.
+/// Stores the analytics database `file` in a table of the backup, in pieces.
 fn take_in(backup: &Path, file: &Path) -> StoreResult<()> {
     let mut connection = scratch(backup)?;
     let transaction = connection.transaction().map_err(sql_error)?;
@@ -200,7 +202,7 @@ fn take_in(backup: &Path, file: &Path) -> StoreResult<()> {
     transaction.commit().map_err(sql_error)
 }
 
-/// Opens a private database without a journal, since it is discarded on failure.
+/// Opens a temporary database. It needs no rollback journal, because it is discarded on failure.
 pub(crate) fn scratch(path: &Path) -> StoreResult<Connection> {
     let connection = Connection::open(path).map_err(sql_error)?;
     connection
@@ -215,13 +217,13 @@ pub(crate) fn scratch(path: &Path) -> StoreResult<Connection> {
 /// Runs SQLite's integrity check.
 fn check(path: &Path) -> StoreResult<()> {
     let connection = Connection::open(path).map_err(sql_error)?;
-    let found: String = connection
+    let result: String = connection
         .query_row("PRAGMA integrity_check(1)", [], |row| row.get(0))
         .map_err(sql_error)?;
-    if found == "ok" {
+    if result == "ok" {
         Ok(())
     } else {
-        Err(refused(format!("{} is damaged: {found}", path.display())))
+        Err(refused(format!("{} is damaged: {result}", path.display())))
     }
 }
 
@@ -241,7 +243,7 @@ pub fn restore(folder: &Path, file: &Path, replace: bool, now: Timestamp) -> Sto
 
     let _lock = folder::lock(folder)?;
     let store = folder.join(STORE);
-    let figures = folder.join(FIGURES);
+    let analytics = folder.join(FIGURES);
     if is_full(&store) && !replace {
         return Err(refused(format!(
             "{} already contains a store. Pass `--overwrite` to replace it",
@@ -252,7 +254,7 @@ pub fn restore(folder: &Path, file: &Path, replace: bool, now: Timestamp) -> Sto
     let partial = Partial::of(&store)?;
     let mut from = File::open(file).map_err(failed("read", file))?;
     std::io::copy(&mut from, &mut &partial.file).map_err(failed("copy", file))?;
-    let not_ours = |error| {
+    let invalid_backup = |error| {
         refused(format!(
             "{} is not a backup of a Muster store: {}",
             file.display(),
@@ -260,55 +262,59 @@ pub fn restore(folder: &Path, file: &Path, replace: bool, now: Timestamp) -> Sto
         ))
     };
 
-    check(&partial.path).map_err(not_ours)?;
+    check(&partial.path).map_err(invalid_backup)?;
     let connection = scratch(&partial.path)?;
-    migrations::check(&connection).map_err(not_ours)?;
+    migrations::check(&connection).map_err(invalid_backup)?;
     connection
         .execute(MARK_RESTORED, params![now.unix_ms().to_be_bytes().to_vec()])
         .map_err(sql_error)?;
 
-    let with_figures = Partial::of(&figures)?;
-    take_out(&connection, &with_figures)?;
+    let partial_analytics = Partial::of(&analytics)?;
+    take_out(&connection, &partial_analytics)?;
     connection.close().map_err(|(_, error)| sql_error(error))?;
-    install(folder, partial, with_figures)
+    install(folder, partial, partial_analytics)
 }
 
-/// Makes two complete files the store of a locked folder.
-pub(crate) fn install(folder: &Path, partial: Partial, with_figures: Partial) -> StoreResult<()> {
+/// Replaces a locked folder's main and analytics databases with two completely written files.
+pub(crate) fn install(
+    folder: &Path,
+    partial: Partial,
+    partial_analytics: Partial,
+) -> StoreResult<()> {
     let store = folder.join(STORE);
-    let figures = folder.join(FIGURES);
+    let analytics = folder.join(FIGURES);
 
-    // This creates missing files, so it waits until the restored data is ready.
+    // `protect` creates missing files, so it must not run before the restored data is ready.
     folder::protect(folder, true)?;
-    for old in [&store, &figures] {
+    for old in [&store, &analytics] {
         settle(old)?;
     }
 
-    for made in [&with_figures.path, &partial.path, &folder.join(LOCK)] {
-        private_files::give_to_owner_of_folder(made)
-            .map_err(failed("change the owner of", made))?;
+    for new_file in [&partial_analytics.path, &partial.path, &folder.join(LOCK)] {
+        private_files::give_to_owner_of_folder(new_file)
+            .map_err(failed("change the owner of", new_file))?;
     }
 
-    // The mark was about the store that is replaced.
-    let _was_there = std::fs::remove_file(folder.join(COPIED));
-    with_figures.become_whole(&figures)?;
+    // The marker referred to the store that is being replaced.
+    let _ = std::fs::remove_file(folder.join(COPIED));
+    partial_analytics.become_whole(&analytics)?;
     partial.become_whole(&store)
 }
 
 /// Extracts the analytics database into its own file and removes it from the restored store.
-fn take_out(backup: &Connection, figures: &Partial) -> StoreResult<()> {
+fn take_out(backup: &Connection, analytics: &Partial) -> StoreResult<()> {
     let sql = "SELECT count(*) FROM sqlite_schema WHERE name = 'backup_figures'";
-    let there: i64 = backup
+    let table_count: i64 = backup
         .query_row(sql, [], |row| row.get(0))
         .map_err(sql_error)?;
-    if there == 0 {
+    if table_count == 0 {
         // A manual copy of the store has no analytics table.
         return Ok(());
     }
 
-    let mut file = &figures.file;
+    let mut file = &analytics.file;
     file.seek(SeekFrom::Start(0))
-        .map_err(failed("write", &figures.path))?;
+        .map_err(failed("write", &analytics.path))?;
     let mut pieces = backup
         .prepare("SELECT bytes FROM backup_figures ORDER BY piece")
         .map_err(sql_error)?;
@@ -317,7 +323,7 @@ fn take_out(backup: &Connection, figures: &Partial) -> StoreResult<()> {
     while let Some(piece) = pieces.next().map_err(sql_error)? {
         let bytes: Vec<u8> = piece.get(0).map_err(sql_error)?;
         file.write_all(&bytes)
-            .map_err(failed("write", &figures.path))?;
+            .map_err(failed("write", &analytics.path))?;
     }
 
     drop(pieces);
@@ -326,22 +332,22 @@ fn take_out(backup: &Connection, figures: &Partial) -> StoreResult<()> {
         .map_err(sql_error)
 }
 
-/// Makes the old database a single file with a WAL checkpoint, so that it can be replaced
-/// atomically.
+/// Merges the old database's write-ahead log into its main file, so that one rename can replace the
+/// database atomically.
 fn settle(path: &Path) -> StoreResult<()> {
     if is_full(path) {
         // Corruption is only logged: it may be the reason for the restore.
-        let settled = Connection::open(path)
+        let merged = Connection::open(path)
             .and_then(|connection| connection.pragma_update(None, "journal_mode", "DELETE"));
-        if let Err(error) = settled {
+        if let Err(error) = merged {
             tracing::warn!(path = %path.display(), %error, "the store being replaced is damaged; continuing to restore the backup");
         }
     }
 
-    for end in ["-wal", "-shm", "-journal"] {
-        let left = beside(path, end);
-        if left.exists() {
-            std::fs::remove_file(&left).map_err(failed("remove", &left))?;
+    for suffix in ["-wal", "-shm", "-journal"] {
+        let sidecar = beside(path, suffix);
+        if sidecar.exists() {
+            std::fs::remove_file(&sidecar).map_err(failed("remove", &sidecar))?;
         }
     }
 

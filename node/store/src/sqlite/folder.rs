@@ -1,4 +1,4 @@
-//! The embedded store's data folder: an exclusive process lock and owner-only permissions.
+//! Locks the embedded store's data folder, and restricts its files to their owner.
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -10,15 +10,16 @@ use muster_platform::private_files;
 pub const STORE: &str = "muster.db";
 /// The analytics database.
 pub const FIGURES: &str = "analytics.db";
-/// Held by the process that has the store open.
+/// The process that has the store open locks this file.
 pub const LOCK: &str = "muster.lock";
-/// Exists once the store was the source of a copy, which has probably taken its place.
+/// A marker file, which exists if the store has been copied to another database and is probably out
+/// of date.
 pub const COPIED: &str = "copied";
 /// Suffixes of a database and its sidecar files, which inherit its mode at creation.
 const FILE_SUFFIXES: &[&str] = &["", "-wal", "-shm", "-journal"];
 
-/// Creates the folder if needed and locks it, because two processes would keep fencing each other.
-/// Fails if it is not writable or is already locked.
+/// Creates the folder if needed, and locks it against other processes. Fails if the folder is not
+/// writable or is already locked.
 pub fn lock(folder: &Path) -> StoreResult<File> {
     let failed = |what: &str, error: std::io::Error| {
         StoreError::Unavailable(format!("{what} {}: {error}", folder.display()))
@@ -33,7 +34,8 @@ pub fn lock(folder: &Path) -> StoreResult<File> {
     Ok(lock)
 }
 
-/// Keeps nodes out of a folder without writing to it. One without a lock file has no node.
+/// Prevents nodes from using a folder, without writing to the folder. Returns `None` if there is no
+/// lock file, which means that no node is running.
 pub fn lock_for_reading(folder: &Path) -> StoreResult<Option<File>> {
     let Ok(lock) = File::open(folder.join(LOCK)) else {
         return Ok(None);
@@ -47,19 +49,20 @@ pub fn lock_for_reading(folder: &Path) -> StoreResult<Option<File>> {
     Ok(Some(lock))
 }
 
-/// Refuses to create a store under an empty name (often an unset variable) or one with an
-/// unexpanded `~` or variable. An existing store opens under any name.
+/// Rejects the name of a new store's folder if it is empty (often because of an unset variable), or
+/// contains an unexpanded `~` or variable. An existing store may have any name.
 pub fn check_name(folder: &Path) -> StoreResult<()> {
     if folder.join(STORE).exists() {
         return Ok(());
     }
 
     let name = folder.to_string_lossy();
-    let refused = |what: &str| Err(StoreError::Unavailable(format!("store.data_dir {what}")));
+    let invalid_name =
+        |problem: &str| Err(StoreError::Unavailable(format!("store.data_dir {problem}")));
     if name.is_empty() {
-        refused("is empty. Specify a folder, or `.` for the working directory")
+        invalid_name("is empty. Specify a folder, or `.` for the working directory")
     } else if name.starts_with('~') || name.contains('$') {
-        refused(&format!(
+        invalid_name(&format!(
             "is {name}, but `~` and environment variables are not expanded. Write the full path"
         ))
     } else {
@@ -70,7 +73,7 @@ pub fn check_name(folder: &Path) -> StoreResult<()> {
 /// Makes the store's files owner-only. With `allow_readable`, a failure is only logged.
 ///
 /// # Errors
-/// Others may read a file, and that cannot be changed.
+/// Fails if other users can read a file and its permissions cannot be changed.
 pub fn protect(folder: &Path, allow_readable: bool) -> StoreResult<()> {
     match private_files::close_folder(folder) {
         Ok(true) => {}
@@ -112,23 +115,24 @@ pub fn database(path: &Path) -> StoreResult<()> {
     })
 }
 
-/// A database and its sidecar files. Symlinks are resolved, because SQLite names sidecars after the
-/// real file.
+/// Returns the paths of a database and its sidecar files. Symlinks are resolved, because SQLite
+/// names the sidecars after the real file.
 fn beside(path: &Path) -> Vec<PathBuf> {
     let path = path.canonicalize().unwrap_or_else(|_| path.to_owned());
-    let with = |end: &&str| {
+    let with_suffix = |suffix: &&str| {
         let mut name = path.clone().into_os_string();
-        name.push(end);
+        name.push(suffix);
         PathBuf::from(name)
     };
     FILE_SUFFIXES
         .iter()
-        .map(with)
+        .map(with_suffix)
         .filter(|file| file.exists())
         .collect()
 }
 
-/// Manual copies hold the same secrets. Best effort, because the node does not own them.
+/// Restricts manual copies of the databases, which contain the same secrets. Failures are only
+/// logged, because the node may not own those files.
 fn protect_copies(folder: &Path) {
     let entries = std::fs::read_dir(folder).into_iter().flatten().flatten();
     for entry in entries {

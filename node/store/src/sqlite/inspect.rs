@@ -18,7 +18,7 @@ use crate::verify::verify;
 /// intact.
 ///
 /// # Errors
-/// It is unreadable, damaged, not a store, or newer than this program.
+/// Fails if the file is unreadable, damaged, not a store, or newer than this program.
 pub fn inspect(file: &Path, read_pages: bool) -> StoreResult<()> {
     let connection = open_untouched(file)?;
     migrations::check(&connection)?;
@@ -26,22 +26,23 @@ pub fn inspect(file: &Path, read_pages: bool) -> StoreResult<()> {
         return Ok(());
     }
 
-    let found: String = connection
+    let result: String = connection
         .query_row("PRAGMA quick_check(1)", [], |row| row.get(0))
         .map_err(sql_error)?;
-    if found == "ok" {
+    if result == "ok" {
         Ok(())
     } else {
         Err(StoreError::Unavailable(format!(
-            "the database is damaged: {found}"
+            "the database is damaged: {result}"
         )))
     }
 }
 
-/// The damaged rows of a store or a backup. Without `read_all`, only those of the journal.
+/// Returns the damaged rows of a store or a backup. Unless `read_all` is set, only the chunk
+/// journal is checked.
 ///
 /// # Errors
-/// The file cannot be read.
+/// Fails if the file cannot be read.
 pub fn damage(file: &Path, read_all: bool) -> StoreResult<BTreeSet<Damage>> {
     let connection = open_untouched(file)?;
     connection.execute_batch("BEGIN").map_err(sql_error)?;
@@ -52,7 +53,7 @@ pub fn damage(file: &Path, read_all: bool) -> StoreResult<BTreeSet<Damage>> {
     Ok(found)
 }
 
-/// Opens a database for reading, and leaves its files as they are.
+/// Opens a database for reading, without modifying any of its files.
 pub(crate) fn open_untouched(file: &Path) -> StoreResult<Connection> {
     let file = file
         .canonicalize()
@@ -60,14 +61,15 @@ pub(crate) fn open_untouched(file: &Path) -> StoreResult<Connection> {
     let name = file.to_string_lossy();
 
     // Without these options even a read-only connection creates or rewrites the sidecar files.
-    let has = |suffix| {
+    let has_sidecar = |suffix| {
         Path::new(&format!("{name}{suffix}"))
             .metadata()
             .is_ok_and(|file| file.len() > 0)
     };
-    let option = match (has("-shm"), has("-wal")) {
+    let option = match (has_sidecar("-shm"), has_sidecar("-wal")) {
         (true, _) => "readonly_shm=1",
-        // A log that was copied without its index cannot be read until there is one.
+        // The write-ahead log was copied without its index, so SQLite must be allowed to create the
+        // index.
         (false, true) => "mode=ro",
         (false, false) => "immutable=1",
     };

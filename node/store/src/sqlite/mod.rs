@@ -1,5 +1,5 @@
-//! The embedded store: SQLite with a write-ahead log, `synchronous=FULL`, one writer with group
-//! commit, and a few readers.
+//! The embedded store, which uses SQLite with a write-ahead log and `synchronous=FULL`. One thread
+//! performs all writes with group commit, and a few connections serve reads.
 
 pub mod backup;
 pub mod folder;
@@ -37,31 +37,33 @@ pub struct Database {
     folder: PathBuf,
     writer: Writer,
     readers: Arc<Readers>,
-    /// Chunks that are durable but not in their table yet.
+    /// Stream chunks that are committed to the journal but have not been moved to their permanent
+    /// tables.
     pub(crate) memtable: Arc<Mutex<Memtable>>,
     pub(crate) has_filter_indexes: bool,
     /// Whether the upgrade to this release was already finalized when the store was opened.
     pub(crate) was_finalized: bool,
-    /// Whether a reader has kept the write-ahead log from being emptied.
+    /// Whether the write-ahead log still has to be truncated, because a reader blocked the last
+    /// attempt.
     is_log_due: AtomicBool,
-    /// Held as long as the store is open: two processes on one folder would keep fencing each other
-    /// off.
+    /// The folder's lock. Two processes on one folder would constantly take stream ownership from
+    /// each other.
     _lock: File,
 }
 
 pub(crate) const READERS: usize = 6;
 const BUSY_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(5);
-/// Pages of 4 KiB that the write-ahead log gathers before they are copied into the database. Every
-/// write waits for that copy.
+/// The number of 4 KiB pages in the write-ahead log that triggers a checkpoint. All writes wait
+/// while the checkpoint copies the pages into the database.
 const WAL_PAGES: i64 = 2_048;
 
 impl Database {
-    /// Opens the database in a folder, creating both if need be; `allow_readable` leaves files as
-    /// they are that others may read, if that cannot be changed.
+    /// Opens the database in a folder, and creates both if necessary. `allow_readable` tolerates
+    /// files that other users can read, if their permissions cannot be changed.
     ///
     /// # Errors
-    /// The folder cannot be written, is in use by another process, or holds a newer database;
-    /// others may read its files.
+    /// Fails if the folder is not writable, is in use by another process or contains a newer
+    /// database, or if other users can read its files.
     pub fn open(
         folder: &Path,
         limits: &Limits,
@@ -70,13 +72,13 @@ impl Database {
     ) -> StoreResult<Self> {
         let lock = folder::lock(folder)?;
         folder::protect(folder, allow_readable)?;
-        let mark = folder.join(folder::COPIED);
-        if mark.exists() {
+        let copied_marker = folder.join(folder::COPIED);
+        if copied_marker.exists() {
             tracing::warn!(
                 "this store was copied to another database, and may now be out of date. Configure the node \
                  to use that database. If you intend to keep using this store, delete {} to remove this \
                  warning",
-                mark.display()
+                copied_marker.display()
             );
         }
 
@@ -121,8 +123,8 @@ impl Database {
             );
         }
 
-        // Statement journals would spill to disk at 64 KiB. Set after the migrations, which may
-        // sort a whole table.
+        // Statement journals would otherwise spill to disk at 64 KiB. This is set after the
+        // migrations, because they may sort an entire table.
         connection
             .lock()
             .pragma_update(None, "temp_store", "MEMORY")
@@ -158,21 +160,33 @@ impl Database {
         self.writer.submit(Write::Append { append, done }).await;
     }
 
-    /// Runs a write and returns its result once it is durable. All chunks of the `settled` tasks
-    /// are first moved to the table.
-    pub(crate) fn write(&self, settled: Vec<TaskId>, statements: Statements) -> Execution<'_> {
+    /// Runs a write and returns its result once it is durable. Beforehand, all chunks of
+    /// `tasks_to_flush` are moved from the journal to their permanent tables.
+    pub(crate) fn write(
+        &self,
+        tasks_to_flush: Vec<TaskId>,
+        statements: Statements,
+    ) -> Execution<'_> {
         Box::pin(async move {
             let (reply, answer) = Reply::channel();
             let run = Box::new(move |connection: &Embedded| {
                 let result = statements.run_embedded(connection);
                 let outcome = result.as_ref().map(|_| ()).map_err(Clone::clone);
-                let answer: Answer = Box::new(move |failed| {
-                    // A rejected write keeps its own error, whether or not the batch committed.
-                    reply.send(result.and_then(|value| failed.cloned().map_or(Ok(value), Err)));
+                let answer: Answer = Box::new(move |commit_error| {
+                    // A write that failed reports its own error, whether or not the group commit
+                    // succeeded.
+                    reply.send(
+                        result.and_then(|value| commit_error.cloned().map_or(Ok(value), Err)),
+                    );
                 });
                 (outcome, answer)
             });
-            self.writer.submit(Write::Rows { settled, run }).await;
+            self.writer
+                .submit(Write::Rows {
+                    settled: tasks_to_flush,
+                    run,
+                })
+                .await;
             answer.await
         })
     }
@@ -181,20 +195,20 @@ impl Database {
         Box::pin(self.readers.read(statements))
     }
 
-    /// Returns once the chunk journal holds nothing from before, nor the write-ahead log unless a
-    /// reader still needs it.
+    /// Removes all existing data from the chunk journal. Also truncates the write-ahead log, unless
+    /// a reader still needs it.
     pub(crate) async fn clear_journals(&self) -> StoreResult<()> {
-        let (reply, answer) = Reply::channel();
+        let (reply, response) = Reply::channel();
         self.writer.submit(Write::ClearJournals(reply)).await;
-        self.is_log_due.store(!answer.await?, Ordering::Relaxed);
+        self.is_log_due.store(!response.await?, Ordering::Relaxed);
         Ok(())
     }
 
-    /// Gives a few free pages back. Returns whether there were any.
+    /// Returns a few free pages to the file system. The result is whether there were any.
     pub(crate) async fn shrink(&self) -> StoreResult<bool> {
-        let has_room = transaction!(|sql| vacuum::has_room(sql).await);
-        let has_room = Typed::<bool>::new(self.read(has_room.statements)).await?;
-        if has_room {
+        let has_free_pages = transaction!(|sql| vacuum::has_room(sql).await);
+        let has_free_pages = Typed::<bool>::new(self.read(has_free_pages.statements)).await?;
+        if has_free_pages {
             self.write(
                 Vec::new(),
                 transaction!(|sql| vacuum::step(sql).await).statements,
@@ -204,20 +218,20 @@ impl Database {
             self.clear_journals().await?;
         }
 
-        Ok(has_room)
+        Ok(has_free_pages)
     }
 
-    /// Finishes what is queued and closes.
+    /// Finishes the queued writes and closes the database.
     pub(crate) async fn close(&self) {
         self.writer.close().await;
         self.readers.close();
     }
 }
 
-/// Adds the indexes that a large store does not get at its start.
+/// Creates the indexes that a node skips at startup if the store is large.
 ///
 /// # Errors
-/// The store is in use, or cannot be written.
+/// Fails if the store is in use or cannot be written.
 pub fn create_indexes(folder: &Path) -> StoreResult<()> {
     let _lock = folder::lock(folder)?;
     let connection = Connection::open_with_flags(
@@ -231,10 +245,11 @@ pub fn create_indexes(folder: &Path) -> StoreResult<()> {
     ))))
 }
 
-/// Makes this release the oldest that can run on the store. Its node may be running.
+/// Finalizes the upgrade, after which older releases can no longer run on the store. The node may
+/// be running.
 ///
 /// # Errors
-/// The folder has no store, or the store has the schema of another release.
+/// Fails if the folder has no store, or if the store has the schema of another release.
 pub fn finalize(folder: &Path) -> StoreResult<()> {
     let file = folder.join(folder::STORE);
     let connection =
@@ -259,10 +274,10 @@ pub struct FiguresDatabase {
 const FIGURE_READERS: usize = 2;
 
 impl FiguresDatabase {
-    /// Opens the database in the store's folder, which has been made and locked.
+    /// Opens the database in the store's folder, which must already exist and be locked.
     ///
     /// # Errors
-    /// It cannot be written.
+    /// Fails if the database cannot be written.
     pub fn open(folder: &Path) -> StoreResult<Self> {
         let path = folder.join(folder::FIGURES);
         folder::database(&path)?;
@@ -337,11 +352,11 @@ impl FiguresDatabase {
     }
 }
 
-/// Settings of every connection.
+/// Applies the settings that every connection needs.
 pub(crate) fn configure(connection: &Connection) -> StoreResult<()> {
     connection.set_prepared_statement_cache_capacity(256);
-    // Without this, SQLite plans with the values of parameters, and compiles such a statement again
-    // for every call.
+    // Without the query planner stability guarantee (QPSG), SQLite plans with the values of
+    // parameters, and therefore recompiles statements for every call.
     connection
         .set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_QPSG, true)
         .map_err(sql_error)?;

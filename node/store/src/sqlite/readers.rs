@@ -67,8 +67,9 @@ impl Readers {
     }
 }
 
-/// Returns the connection however the read ends, and then the permit (the last field). The caller
-/// may be cancelled long before the read finishes.
+/// A borrowed connection. Dropping it returns the connection and then releases the permit. The
+/// blocking thread owns this value, because the caller may be cancelled long before the read
+/// finishes.
 struct Lease {
     pool: Arc<Readers>,
     connection: Option<Embedded>,

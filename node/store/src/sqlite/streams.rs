@@ -1,5 +1,5 @@
-//! The statements with which the journal moves chunks into their table. PostgreSQL's counterpart is
-//! `postgres::append_transaction`.
+//! The SQLite statements that move stream chunks from the temporary journal into their permanent
+//! tables. The PostgreSQL counterpart is `postgres::append_transaction`.
 
 use muster_actors::ports::store::{StoreError, StoreResult};
 use muster_protocol::base::ids::TaskId;
@@ -11,10 +11,12 @@ use crate::logs::segments::{self, Packed};
 use crate::sql::sqlite::{Embedded, sql_error};
 use crate::sql::{Sql, ready, values};
 
-/// The head of a task's log in the tables; `None` if the log does not exist.
-pub fn head(c: &Connection, task: TaskId) -> StoreResult<Option<Head>> {
-    c.prepare_cached("SELECT epoch, last_seq, closed FROM streams WHERE task = ?1")
-        .and_then(|mut s| {
+/// Returns the end of a task's stream in the permanent tables, or `None` if the stream does not
+/// exist.
+pub fn head(connection: &Connection, task: TaskId) -> StoreResult<Option<Head>> {
+    connection
+        .prepare_cached("SELECT epoch, last_seq, closed FROM streams WHERE task = ?1")
+        .and_then(|mut statement| {
             let read = |row: &Row<'_>| {
                 Ok(Head {
                     epoch: row.get(0)?,
@@ -22,32 +24,34 @@ pub fn head(c: &Connection, task: TaskId) -> StoreResult<Option<Head>> {
                     closed: row.get(2)?,
                 })
             };
-            s.query_row([task.as_bytes()], read).optional()
+            statement.query_row([task.as_bytes()], read).optional()
         })
         .map_err(sql_error)
 }
 
-pub fn is_deleted(c: &Connection, task: TaskId) -> StoreResult<bool> {
-    let exists = c
+pub fn is_deleted(connection: &Connection, task: TaskId) -> StoreResult<bool> {
+    let exists = connection
         .prepare_cached("SELECT 1 FROM tasks WHERE id = ?1")
-        .and_then(|mut s| s.exists([task.as_bytes()]));
+        .and_then(|mut statement| statement.exists([task.as_bytes()]));
     Ok(!exists.map_err(sql_error)?)
 }
 
-/// Creates the stream's row, for its first chunk.
-pub fn begin(c: &Connection, task: TaskId, epoch: u64) -> StoreResult<()> {
-    c.prepare_cached(
+/// Creates the stream's row when its first chunk arrives.
+pub fn begin(connection: &Connection, task: TaskId, epoch: u64) -> StoreResult<()> {
+    connection.prepare_cached(
         "INSERT INTO streams (task, epoch, first_seq, last_seq) VALUES (?1, ?2, 1, 0) ON CONFLICT (task) DO NOTHING",
     )
-    .and_then(|mut s| s.execute(params![task.as_bytes(), epoch]))
+    .and_then(|mut statement| statement.execute(params![task.as_bytes(), epoch]))
     .map_err(sql_error)?;
-    c.prepare_cached("UPDATE tasks SET has_chunks = 1 WHERE id = ?1 AND has_chunks = 0")
-        .and_then(|mut s| s.execute([task.as_bytes()]))
+    connection
+        .prepare_cached("UPDATE tasks SET has_chunks = 1 WHERE id = ?1 AND has_chunks = 0")
+        .and_then(|mut statement| statement.execute([task.as_bytes()]))
         .map_err(sql_error)?;
     Ok(())
 }
 
-/// Appends chunks as segments and rows, and advances the stream to `head`.
+/// Stores chunks as compressed segments or individual rows, and advances the stream's end to
+/// `head`.
 pub fn store_chunks(
     database: &Embedded,
     task: TaskId,
@@ -63,11 +67,11 @@ pub fn store_chunks(
     let packed_bytes = packed.add(task, chunks);
     ready(packed.insert(&sql))?;
     let advance = "UPDATE streams SET last_seq = ?1, epoch = ?2, packed_bytes = packed_bytes + ?3 WHERE task = ?4 AND last_seq = ?5";
-    let moved = ready(sql.execute(
+    let updated_rows = ready(sql.execute(
         advance,
         &values![head.last_seq, head.epoch, packed_bytes, task, first.seq - 1],
     ))?;
-    if moved == 1 {
+    if updated_rows == 1 {
         return Ok(());
     }
 
@@ -78,15 +82,15 @@ pub fn store_chunks(
     ))
 }
 
-/// Whether a row or a segment has one of these idempotency keys.
+/// Returns whether a permanently stored chunk of the task has one of these idempotency keys.
 pub fn has_any_key(database: &Embedded, task: TaskId, keys: &[&str]) -> StoreResult<bool> {
-    let c = database.lock();
-    let mut in_row = c
+    let connection = database.lock();
+    let mut key_query = connection
         .prepare_cached("SELECT 1 FROM chunks WHERE task = ?1 AND key = ?2")
         .map_err(sql_error)?;
 
     for key in keys {
-        if in_row
+        if key_query
             .exists(params![task.as_bytes(), key])
             .map_err(sql_error)?
         {

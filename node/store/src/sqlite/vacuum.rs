@@ -1,4 +1,5 @@
-//! Gives the room of deleted rows back to the file system, and leaves no copy of them in the files.
+//! Returns the space of deleted rows to the file system, and ensures that no copy of those rows
+//! remains in the files.
 
 use std::path::Path;
 use std::time::Duration;
@@ -12,13 +13,16 @@ use crate::sql::{Failure, Sql};
 
 /// `auto_vacuum = INCREMENTAL`, as SQLite reports it.
 const INCREMENTAL: i64 = 2;
-/// Free pages that stay, because new rows will take them: 256 KiB, or this part of the file.
+/// Some free pages are retained for new rows. Their number is the larger of this minimum (256 KiB)
+/// and the file's page count divided by `FREE_PAGES_DIVISOR`.
 const FREE_PAGES_MIN: u64 = 64;
 const FREE_SHARE: u64 = 16;
-/// How long all writes wait for readers to leave the log.
+/// How long to wait for readers before giving up on truncating the write-ahead log. All writes are
+/// blocked meanwhile.
 const READERS_TIMEOUT: Duration = Duration::from_millis(50);
 
-/// Must come before anything is written to a new database.
+/// Enables incremental vacuuming and secure deletion. This must run before anything is written to a
+/// new database.
 pub fn configure(connection: &Connection) -> StoreResult<()> {
     connection
         .pragma_update(None, "auto_vacuum", "INCREMENTAL")
@@ -28,19 +32,19 @@ pub fn configure(connection: &Connection) -> StoreResult<()> {
         .map_err(sql_error)
 }
 
-/// Rewrites a file from an older release, which cannot shrink as it is. The store works without
-/// that.
+/// Enables incremental vacuuming on a database from an older release, which requires rewriting the
+/// file. If the rewrite fails, the store still works but cannot shrink.
 pub fn convert(connection: &Connection, folder: &Path) -> StoreResult<()> {
-    if connection
-        .pragma_query_value(None, "auto_vacuum", |row| row.get::<_, i64>(0))
-        .map_err(sql_error)?
-        == INCREMENTAL
-    {
+    let vacuum_mode: i64 = connection
+        .pragma_query_value(None, "auto_vacuum", |row| row.get(0))
+        .map_err(sql_error)?;
+    if vacuum_mode == INCREMENTAL {
         return Ok(());
     }
 
     tracing::info!("rewriting the store once, so that it can release unused disk space");
-    // A container may have no other writable folder.
+    // Put the temporary file into the store's folder, because a container may have no other
+    // writable folder.
     let converted = connection
         .pragma_update(None, "temp_store_directory", folder.to_string_lossy())
         .and_then(|()| connection.execute_batch("VACUUM"));
@@ -63,7 +67,7 @@ pub async fn has_room(sql: &Sql<'_>) -> Result<bool, Failure> {
     sql.exists(&query, &[]).await
 }
 
-/// Moves a few pages from the file's end into free ones.
+/// Shrinks the file by moving a few pages from its end into free pages.
 pub async fn step(sql: &Sql<'_>) -> Result<(), Failure> {
     // The pragma frees one page for each row of its result that is read.
     sql.many("PRAGMA incremental_vacuum(64)", &[], |_| Ok(()))

@@ -1,8 +1,9 @@
-//! The single writer thread. It runs queued writes in one transaction and replies once that is
-//! durable. Sharing one fsync among many writes makes acknowledging after fsync affordable.
+//! The embedded store's only writer thread. It runs the queued writes in one transaction, and
+//! replies once that transaction is durable. This group commit lets many writes share one fsync.
 //!
-//! Chunks go through the [`Journal`]. Every other write has its own savepoint, so its failure does
-//! not affect the rest of the batch.
+//! Stream chunks go through the [`Journal`], which collects them in one row and later moves them to
+//! their permanent tables (compaction). Every other write has its own savepoint, so its failure
+//! does not affect the rest of the batch.
 
 use std::collections::HashSet;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -22,7 +23,7 @@ use super::vacuum;
 use crate::append::{self, AppendReply};
 use crate::sql::sqlite::{Embedded, execute};
 
-/// Replies to a write; the argument is the commit's error, if any.
+/// Sends the reply to a write. The argument is the commit's error, if there is one.
 pub type Answer = Box<dyn FnOnce(Option<&StoreError>) + Send>;
 
 /// Runs a write and returns its result and its reply callback.
@@ -36,19 +37,19 @@ pub enum Write {
         done: AppendReply,
     },
     Rows {
-        /// Tasks whose chunks must all be moved to the table first.
+        /// Tasks whose chunks must all be moved from the journal to the permanent tables first.
         settled: Vec<TaskId>,
         /// Applies the write and returns the reply to send after the commit. An error rolls it
         /// back.
         run: Run,
     },
-    /// Compacts the journal, and then empties the write-ahead log. Replies whether its readers
-    /// allowed that.
+    /// Compacts the journal, and then truncates the write-ahead log. The reply is `false` if a
+    /// reader prevented the truncation.
     ClearJournals(Reply<bool, StoreError>),
 }
 
 impl Write {
-    /// A write's bytes are those that it adds to the journal.
+    /// Returns the write's size for batching. Only the bytes that go into the journal count.
     fn weight(&self) -> Weight {
         match self {
             Self::Append { append, .. } => append::weight(append),
@@ -57,30 +58,37 @@ impl Write {
     }
 }
 
-/// Bytes of large appends that end a transaction's share of them.
+/// A transaction takes no more large appends once their total size has reached this.
 const LARGE_APPENDS_BYTES: usize = 256 * 1024;
 const SMALL_APPEND_BYTES_MAX: usize = 2 * 1024;
 
-/// Says which writes join a batch. Every write waits for the transaction under way and for its own,
-/// so a flood of chunks must neither make these long nor keep other writes out of them.
+/// Returns a filter that decides which writes join a batch. Every write waits for the current
+/// transaction and then for its own. A flood of large chunks must therefore neither make
+/// transactions long nor crowd out other writes. Once a task's append has been deferred, the task's
+/// later writes are deferred too, which preserves their order.
 fn bounding_large_appends() -> impl FnMut(&Write) -> bool {
-    let mut bytes = 0;
-    let mut deferred = HashSet::new();
+    let mut large_bytes = 0;
+    let mut deferred_tasks = HashSet::new();
     move |write| {
         let append = match write {
             Write::Append { append, .. } => append,
             Write::Rows { settled, .. } => {
-                return !settled.iter().any(|task| deferred.contains(task));
+                return !settled.iter().any(|task| deferred_tasks.contains(task));
             }
             Write::ClearJournals(_) => return true,
         };
-        let size = Some(append.weight()).filter(|size| *size > SMALL_APPEND_BYTES_MAX);
-        if size.is_some() && bytes >= LARGE_APPENDS_BYTES || deferred.contains(&append.task) {
-            deferred.insert(append.task);
+
+        let size = append.weight();
+        let is_large = size > SMALL_APPEND_BYTES_MAX;
+        if (is_large && large_bytes >= LARGE_APPENDS_BYTES) || deferred_tasks.contains(&append.task)
+        {
+            deferred_tasks.insert(append.task);
             return false;
         }
 
-        bytes += size.unwrap_or(0);
+        if is_large {
+            large_bytes += size;
+        }
         true
     }
 }
@@ -92,12 +100,12 @@ enum Pending {
 }
 
 impl Pending {
-    fn give(self, failed: Option<&StoreError>) {
+    fn give(self, commit_error: Option<&StoreError>) {
         match self {
             Self::Append(done, result) => {
-                done.send(result.and(failed.cloned().map_or(Ok(()), Err)))
+                done.send(result.and(commit_error.cloned().map_or(Ok(()), Err)))
             }
-            Self::Rows(answer) => answer(failed),
+            Self::Rows(send_reply) => send_reply(commit_error),
         }
     }
 }
@@ -132,7 +140,7 @@ impl Writer {
                     .build()
                 {
                     Ok(timer) => {
-                        let _waits = ready.send(Ok(()));
+                        let _ = ready.send(Ok(()));
                         work.run(&timer, writes);
                     }
                     Err(error) => drop(ready.send(Err(error))),
@@ -165,7 +173,8 @@ impl Writer {
 
 /// Interval between compactions while the journal is below its size limit.
 const COMPACT_EVERY: Duration = Duration::from_secs(60);
-/// Bytes that a transaction moves from the journal to the table when there is nothing else to do.
+/// Determines how much an otherwise empty transaction compacts. It takes the place of the size of
+/// the appends.
 const IDLE_SLICE_BYTES: usize = 256 * 1024;
 
 /// The writer thread's state.
@@ -174,27 +183,28 @@ struct Work {
     journal: Journal,
     /// Set after a failed transaction, until the journal has been reloaded.
     is_in_doubt: bool,
-    /// Callers that wait until the journal's rows below a number are deleted.
+    /// Pending requests to clear the journal. Each waits until all journal rows below its row id
+    /// have been deleted.
     clearings: Vec<(i64, Reply<bool, StoreError>)>,
 }
 
 impl Work {
     fn run(mut self, timer: &Runtime, mut batches: Batches<Write>) {
-        let mut due = {
+        let mut compaction_timer = {
             let _timers = timer.enter();
             tokio::time::interval(COMPACT_EVERY)
         };
 
         // Whether to continue a compaction even when there are no writes.
-        let mut compacts_alone = false;
+        let mut compacts_while_idle = false;
         loop {
-            compacts_alone &= self.journal.is_compacting();
-            if !compacts_alone {
+            compacts_while_idle &= self.journal.is_compacting();
+            if !compacts_while_idle {
                 let is_open = timer.block_on(async {
                     tokio::select! {
                         biased;
                         is_open = batches.wait() => Some(is_open),
-                        _ = due.tick() => None,
+                        _ = compaction_timer.tick() => None,
                     }
                 });
                 match is_open {
@@ -202,7 +212,7 @@ impl Work {
                     Some(false) => break,
                     None => {
                         self.journal.begin_compaction(true);
-                        compacts_alone = true;
+                        compacts_while_idle = true;
                         continue;
                     }
                 }
@@ -210,10 +220,10 @@ impl Work {
 
             let batch = timer.block_on(batches.next(bounding_large_appends()));
             // A failed compaction is retried when next due, not immediately.
-            compacts_alone &= self.commit(batch);
+            compacts_while_idle &= self.commit(batch);
             self.answer_clearings();
             let is_clearing = !self.clearings.is_empty();
-            compacts_alone |= is_clearing;
+            compacts_while_idle |= is_clearing;
             self.journal.begin_compaction(is_clearing);
         }
 
@@ -228,8 +238,9 @@ impl Work {
             .collect();
         if !done.is_empty() {
             let emptied = vacuum::truncate_log(&self.connection.lock());
-            done.into_iter()
-                .for_each(|(_, reply)| reply.send(emptied.clone()));
+            for (_, reply) in done {
+                reply.send(emptied.clone());
+            }
         }
     }
 
@@ -251,28 +262,30 @@ impl Work {
         }
     }
 
-    /// Runs one transaction and sends its replies. With an empty batch it only advances the current
-    /// compaction.
+    /// Runs one transaction, sends its replies and returns whether it committed. With an empty
+    /// batch, it only advances the current compaction.
     fn commit(&mut self, batch: Vec<Write>) -> bool {
-        let mut answers = Vec::with_capacity(batch.len());
+        let mut replies = Vec::with_capacity(batch.len());
         // A panic outside a write's savepoint fails the whole transaction.
-        let ran = catch_unwind(AssertUnwindSafe(|| self.transaction(batch, &mut answers)));
-        let committed =
-            ran.unwrap_or_else(|_| Err(StoreError::Unavailable("a transaction crashed".into())));
+        let outcome = catch_unwind(AssertUnwindSafe(|| self.transaction(batch, &mut replies)));
+        let committed = outcome
+            .unwrap_or_else(|_| Err(StoreError::Unavailable("a transaction crashed".into())));
         if let Err(error) = &committed {
-            tracing::error!(%error, writes = answers.len(), "store transaction failed");
+            tracing::error!(%error, writes = replies.len(), "store transaction failed");
             // SQLite may already have rolled back.
-            let _ended = execute(&self.connection.lock(), "ROLLBACK");
+            let _ = execute(&self.connection.lock(), "ROLLBACK");
             self.is_in_doubt = true;
-            self.clearings
-                .drain(..)
-                .for_each(|(_, reply)| reply.send(Err(error.clone())));
+            for (_, reply) in self.clearings.drain(..) {
+                reply.send(Err(error.clone()));
+            }
         }
 
-        for answer in answers {
+        for pending_reply in replies {
             // A panicking callback must not affect the other callbacks or the writer.
-            let told = catch_unwind(AssertUnwindSafe(|| answer.give(committed.as_ref().err())));
-            if told.is_err() {
+            let sent = catch_unwind(AssertUnwindSafe(|| {
+                pending_reply.give(committed.as_ref().err())
+            }));
+            if sent.is_err() {
                 tracing::error!("internal error: a callback panicked after a write to the store");
             }
         }
@@ -280,7 +293,7 @@ impl Work {
         committed.is_ok()
     }
 
-    fn transaction(&mut self, batch: Vec<Write>, answers: &mut Vec<Pending>) -> StoreResult<()> {
+    fn transaction(&mut self, batch: Vec<Write>, replies: &mut Vec<Pending>) -> StoreResult<()> {
         let database = &self.connection;
         let journal = &mut self.journal;
         let connection = &*database.lock();
@@ -290,13 +303,13 @@ impl Work {
         }
 
         execute(connection, "BEGIN IMMEDIATE")?;
-        let appended = batch.iter().map(|write| write.weight().bytes).sum();
+        let appended_bytes = batch.iter().map(|write| write.weight().bytes).sum();
         journal.compact(
             database,
             if batch.is_empty() {
                 IDLE_SLICE_BYTES
             } else {
-                appended
+                appended_bytes
             },
         )?;
 
@@ -304,14 +317,14 @@ impl Work {
             match write {
                 Write::Append { append, done } => {
                     let result = journal.append(database, append);
-                    let failed = result
+                    let database_error = result
                         .clone()
                         .err()
                         .filter(|error| matches!(error, StoreError::Unavailable(_)));
-                    answers.push(Pending::Append(done, result));
+                    replies.push(Pending::Append(done, result));
                     // A database failure, unlike a rejection, leaves the transaction in an unknown
                     // state.
-                    if let Some(error) = failed {
+                    if let Some(error) = database_error {
                         return Err(error);
                     }
                 }
@@ -320,7 +333,7 @@ impl Work {
                     for task in settled {
                         journal.settle(database, task)?;
                     }
-                    answers.extend(changed_rows(database, run)?.map(Pending::Rows));
+                    replies.extend(changed_rows(database, run)?.map(Pending::Rows));
                 }
             }
         }
@@ -338,12 +351,12 @@ fn changed_rows(database: &Embedded, run: Run) -> StoreResult<Option<Answer>> {
     execute(connection, "SAVEPOINT write")?;
     // A write that panics is rolled back, and its caller sees the dropped reply channel. The batch
     // continues.
-    let ran = catch_unwind(AssertUnwindSafe(|| run(database))).ok();
-    if !ran.as_ref().is_some_and(|(result, _)| result.is_ok()) {
+    let outcome = catch_unwind(AssertUnwindSafe(|| run(database))).ok();
+    if !outcome.as_ref().is_some_and(|(result, _)| result.is_ok()) {
         execute(connection, "ROLLBACK TO write")?;
     }
     execute(connection, "RELEASE write")?;
-    Ok(ran.map(|(_, answer)| answer))
+    Ok(outcome.map(|(_, send_reply)| send_reply))
 }
 
 #[cfg(test)]

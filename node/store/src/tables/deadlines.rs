@@ -1,4 +1,5 @@
-//! The earliest deadline of any payment channel, negotiation, vote, intervention or schedule.
+//! Finds the next time at which a payment channel, negotiation, vote, request for human input or
+//! schedule needs the server's attention.
 
 use muster_protocol::base::time::Timestamp;
 

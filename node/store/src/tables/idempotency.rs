@@ -1,4 +1,9 @@
-//! Idempotency keys and their stored responses.
+//! Stores idempotency keys with their responses, so that a repeated request gets the first response
+//! and does not run again.
+//!
+//! The table `keyed_requests` has a row for each key. `response_subjects` indexes each response by
+//! its *subjects*, the ids of the tasks, agents and other records that it mentions. An erasure uses
+//! this index to find the responses that it must erase.
 
 use std::collections::BTreeSet;
 
@@ -24,7 +29,8 @@ fn read_record(row: &mut Row<'_>) -> Result<Record, Failure> {
         answer: None,
     };
 
-    let (status, body): (Option<u16>, Option<Vec<u8>>) = (row.take()?, row.take()?);
+    let status: Option<u16> = row.take()?;
+    let body: Option<Vec<u8>> = row.take()?;
     Ok(Record {
         answer: status.map(|status| KeptAnswer { status, body }),
         ..record
@@ -41,18 +47,18 @@ pub async fn begin(
         "INSERT INTO keyed_requests (key, fingerprint, attempt, state, created_at, lease_until)
         VALUES (?1, ?2, ?3, ?4, ?5, ?6) ON CONFLICT (key) DO";
     let pending = KeyState::Pending.as_str();
-    let until = now.plus_ms(LEASE_MS);
+    let lease_until = now.plus_ms(LEASE_MS);
     let values = values![
         &request.key,
         &request.fingerprint,
         &request.attempt,
         pending,
         now,
-        until
+        lease_until
     ];
 
-    // Of concurrent requests, one inserts; the others block until it commits, and then read its
-    // row.
+    // If requests with the same key run concurrently, one inserts the row. The others block until
+    // that transaction commits, and then read the row.
     if sql.execute(&format!("{INSERT} NOTHING"), &values).await? == 1 {
         return Ok(Ok(KeyDecision::Run));
     }
@@ -63,24 +69,27 @@ pub async fn begin(
     let record = sql
         .optional(query, &values![&request.key], read_record)
         .await?;
-    let begun = idempotency::begin(record.as_ref(), &request.fingerprint, now);
-    if begun == Ok(KeyDecision::Run) {
-        let again = "UPDATE SET fingerprint = excluded.fingerprint, attempt = excluded.attempt, state = excluded.state,
+
+    let decision = idempotency::begin(record.as_ref(), &request.fingerprint, now);
+    if decision == Ok(KeyDecision::Run) {
+        let restart = "UPDATE SET fingerprint = excluded.fingerprint, attempt = excluded.attempt, state = excluded.state,
             created_at = excluded.created_at, lease_until = excluded.lease_until, status = NULL, body = NULL";
-        sql.execute(&format!("{INSERT} {again}"), &values).await?;
+        sql.execute(&format!("{INSERT} {restart}"), &values).await?;
     }
-    Ok(begun)
+    Ok(decision)
 }
 
 /// Stores the response to a request.
 pub async fn end(
     sql: &Sql<'_>,
     request: &KeyedRequest,
-    answer: &KeptAnswer,
+    response: &KeptAnswer,
     subjects: &Subjects,
 ) -> Result<(), Failure> {
-    let mut body = answer.body.as_deref();
-    // A client may erase its task before the response to the worker that ended it gets here.
+    let mut body = response.body.as_deref();
+
+    // A client may erase its task before the response to the worker's final request is stored. The
+    // response must not bring the task's content back.
     if let Some(task) = subjects.task
         && !sql
             .exists(
@@ -94,8 +103,8 @@ pub async fn end(
 
     let update = "UPDATE keyed_requests SET state = ?1, status = ?2, body = ?3, is_indexed = true
         WHERE key = ?4 AND attempt = ?5 RETURNING created_at";
-    let state = answer.state().as_str();
-    let values = values![state, answer.status, body, &request.key, &request.attempt];
+    let state = response.state().as_str();
+    let values = values![state, response.status, body, &request.key, &request.attempt];
     match sql.optional(update, &values, |row| row.take()).await? {
         Some(created_at) if body.is_some() => index(sql, &request.key, created_at, subjects).await,
         _ => Ok(()),
@@ -125,9 +134,9 @@ pub async fn has_unindexed(sql: &Sql<'_>) -> Result<bool, Failure> {
     sql.exists(&format!("{UNINDEXED} LIMIT 1"), &[]).await
 }
 
-/// Indexes responses that an older node has stored.
+/// Indexes up to `rows_max` responses that a node of an older release has stored without an index.
 pub async fn index_some(sql: &Sql<'_>, rows_max: usize) -> Result<(), Failure> {
-    let take = format!(
+    let mark_indexed = format!(
         "UPDATE keyed_requests SET is_indexed = true WHERE key = ANY(ARRAY({UNINDEXED} LIMIT ?1)) RETURNING key, created_at, body"
     );
     let read = |row: &mut Row<'_>| {
@@ -138,27 +147,29 @@ pub async fn index_some(sql: &Sql<'_>, rows_max: usize) -> Result<(), Failure> {
         ))
     };
 
-    for (key, created_at, subjects) in sql.many(&take, &values![rows_max], read).await? {
+    for (key, created_at, subjects) in sql.many(&mark_indexed, &values![rows_max], read).await? {
         index(sql, &key, created_at, &subjects).await?;
     }
     Ok(())
 }
 
-/// Erases the responses that name any of these records, and returns how many. Their keys stay used.
+/// Erases the stored responses that mention any of these ids. Returns the number of index rows that
+/// it removed. The idempotency keys remain, so a repeated request still does not run again.
 pub async fn erase_responses(
     sql: &Sql<'_>,
     subjects: &[[u8; 16]],
     rows_max: usize,
 ) -> Result<usize, Failure> {
-    let take = "DELETE FROM response_subjects WHERE (subject, key) IN (
+    let delete_index_rows = "DELETE FROM response_subjects WHERE (subject, key) IN (
         SELECT subject, key FROM response_subjects WHERE subject = ANY(?1) LIMIT ?2) RETURNING key";
     let keys: Vec<Hash> = sql
         .many(
-            take,
+            delete_index_rows,
             &values![Value::Ids(subjects.to_vec()), rows_max],
             |row| row.take(),
         )
         .await?;
+
     let rows: Vec<_> = BTreeSet::from_iter(&keys)
         .into_iter()
         .map(|key| Vec::from(values![key, ERASED_BODY]))
@@ -171,17 +182,18 @@ pub async fn erase_responses(
     Ok(keys.len())
 }
 
-/// Deletes requests older than the cutoff.
+/// Deletes the requests that were made before `before`, and their index rows. Returns the larger of
+/// the two counts.
 pub async fn purge(sql: &Sql<'_>, before: Timestamp, rows_max: usize) -> Result<usize, Failure> {
-    let purge = "DELETE FROM keyed_requests WHERE key = ANY(ARRAY(
+    let delete_requests = "DELETE FROM keyed_requests WHERE key = ANY(ARRAY(
         SELECT key FROM keyed_requests WHERE created_at < ?1 LIMIT ?2 FOR UPDATE SKIP LOCKED))";
-    let subjects = "DELETE FROM response_subjects WHERE (subject, key) IN (
+    let delete_subjects = "DELETE FROM response_subjects WHERE (subject, key) IN (
         SELECT subject, key FROM response_subjects WHERE created_at < ?1 LIMIT ?2 FOR UPDATE SKIP LOCKED)";
     let values = values![before, rows_max];
-    Ok(sql
-        .execute(purge, &values)
-        .await?
-        .max(sql.execute(subjects, &values).await?))
+
+    let deleted_requests = sql.execute(delete_requests, &values).await?;
+    let deleted_subjects = sql.execute(delete_subjects, &values).await?;
+    Ok(deleted_requests.max(deleted_subjects))
 }
 
 #[async_trait]
@@ -198,11 +210,11 @@ impl IdempotencyStore for SqlStore {
     async fn end_request(
         &self,
         request: KeyedRequest,
-        answer: KeptAnswer,
+        response: KeptAnswer,
         subjects: Subjects,
     ) -> StoreResult<()> {
         self.write(transaction!(
-            |sql| end(sql, &request, &answer, &subjects).await
+            |sql| end(sql, &request, &response, &subjects).await
         ))
         .await
     }

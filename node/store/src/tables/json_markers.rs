@@ -42,11 +42,12 @@ pub enum TaskMarker {
     Cleanup,
     /// The task's content was erased with its conversation.
     Erased,
-    /// The task is a turn that was made from steering messages.
+    /// The task is a conversation turn that was made from messages sent while an earlier turn was
+    /// running.
     FollowUp,
     /// A worker has claimed the task at least once.
     HasWorkers,
-    /// The task is a turn whose message only the worker sees.
+    /// The task is a conversation turn whose message only the worker sees.
     Instruction,
     /// The task was cancelled because an ancestor failed.
     Orphaned,
@@ -209,6 +210,17 @@ pub fn event_refers_to(data: &[u8], id: &str) -> bool {
     }
 
     false
+}
+
+/// Like [`preselect`], for a column that PostgreSQL stores as `bytea`, which `strpos` does not
+/// accept. The parameter must be bound to a [`like_pattern`].
+pub fn preselect_bytes(column: &str, parameter: &str) -> String {
+    format!("{column} LIKE {parameter}")
+}
+
+/// Returns the pattern for [`preselect_bytes`]. The marker must not contain a backslash.
+pub fn like_pattern(marker: &str) -> String {
+    format!("%{marker}%")
 }
 
 #[cfg(test)]

@@ -1,5 +1,5 @@
-//! The recovery from a restore. The row `restored_at` in `meta` exists from the restore until a
-//! node has recovered.
+//! Queries for recovering after the database has been restored from a backup. The row `restored_at`
+//! in the table `meta` exists from the restore until a node has finished the recovery.
 
 use async_trait::async_trait;
 use muster_actors::ports::store::StoreResult;
@@ -21,6 +21,8 @@ async fn mark(sql: &Sql<'_>, now: Timestamp) -> Result<(), Failure> {
     Ok(())
 }
 
+/// Records a restore if PostgreSQL shows signs of one, and saves the database's current state for
+/// the next check. `timeline` is PostgreSQL's timeline id.
 async fn detect(sql: &Sql<'_>, timeline: Option<u64>, now: Timestamp) -> Result<(), Failure> {
     if origin::check(sql, timeline).await? {
         mark(sql, now).await?;
@@ -35,22 +37,26 @@ async fn pending(sql: &Sql<'_>) -> Result<Option<Timestamp>, Failure> {
     Ok(stored.map(i64::from_be_bytes).map(Timestamp::from_unix_ms))
 }
 
+/// Raises the next page of conversations to at least `version`, so that clients do not see a
+/// version number twice. Returns the page's last id, or `None` if no conversations are left or the
+/// recovery has finished.
 async fn raise(
     sql: &Sql<'_>,
     version: u64,
     after: [u8; 16],
 ) -> Result<Option<ConversationId>, Failure> {
-    let page = format!(
+    let lock_page = format!(
         "SELECT id FROM conversations WHERE id > ?1 AND EXISTS ({PENDING}) ORDER BY id LIMIT ?2 FOR UPDATE"
     );
     let ids: Vec<ConversationId> = sql
-        .many(&page, &values![after, PAGE_ROWS], |row| row.take())
+        .many(&lock_page, &values![after, PAGE_ROWS], |row| row.take())
         .await?;
-    let last = ids.last().copied();
+    let last_id = ids.last().copied();
+
     let update = "UPDATE conversations SET version = ?2 WHERE id = ANY(?1) AND version < ?2";
     sql.execute(update, &[Value::ids(ids), Value::from(version)])
         .await?;
-    Ok(last)
+    Ok(last_id)
 }
 
 fn read_task(row: &mut Row<'_>) -> Result<RestoredTask, Failure> {
@@ -60,12 +66,14 @@ fn read_task(row: &mut Row<'_>) -> Result<RestoredTask, Failure> {
     })
 }
 
+/// Returns the next page of open tasks, or nothing if the recovery has finished.
 async fn open_tasks(sql: &Sql<'_>, after: [u8; 16]) -> Result<Vec<RestoredTask>, Failure> {
-    let page = format!(
+    let query = format!(
         "SELECT id, queue IS NULL AND EXISTS (SELECT 1 FROM handoffs WHERE handoffs.task = tasks.id AND accepted_at IS NULL)
         FROM tasks WHERE status IN ('pending', 'in_progress') AND id > ?1 AND EXISTS ({PENDING}) ORDER BY id LIMIT ?2"
     );
-    sql.many(&page, &values![after, PAGE_ROWS], read_task).await
+    sql.many(&query, &values![after, PAGE_ROWS], read_task)
+        .await
 }
 
 async fn finish(sql: &Sql<'_>) -> Result<(), Failure> {

@@ -1,11 +1,11 @@
-//! How many rows an owner has of a limited kind, at constant cost. Triggers keep most of the
-//! counts.
+//! Tracks how many rows of each kind an owner has, so that a limit can be checked without counting
+//! the rows. Database triggers maintain most of the counts.
 
 use std::collections::BTreeMap;
 
 use crate::sql::{Failure, Sql, values};
 
-/// The kinds, as the triggers name them.
+/// The kinds of counted rows. The triggers use the same names.
 pub const AGENTS: &str = "agents";
 pub const OPEN_INTERVENTIONS: &str = "open_interventions";
 pub const APP_CHANNELS: &str = "app_channels";
@@ -14,22 +14,24 @@ pub const LIVE_PAYMENT_CHANNELS: &str = "live_payment_channels";
 pub const STREAM_TICKETS: &str = "stream_tickets";
 pub const HOSTED_TIMERS: &str = "hosted_timers";
 pub const SCHEDULES: &str = "schedules";
-/// Kept by [`add`], since triggers would lock the counts of a batch in no order.
+/// This count is maintained by [`add`]. A transaction can create conversations for many owners, and
+/// triggers would lock those counts in an arbitrary order.
 pub const CONVERSATIONS: &str = "conversations";
 
-/// Changes counts, in the order of their owners.
+/// Adds these changes to the owners' counts. Rows are locked in the order of the owners' ids, to
+/// avoid deadlocks.
 pub async fn add(
     sql: &Sql<'_>,
     kind: &'static str,
     changes: &BTreeMap<[u8; 16], i64>,
 ) -> Result<(), Failure> {
-    let add = "INSERT INTO row_counts (kind, owner, total) VALUES (?1, ?2, ?3)
+    let upsert = "INSERT INTO row_counts (kind, owner, total) VALUES (?1, ?2, ?3)
         ON CONFLICT (kind, owner) DO UPDATE SET total = row_counts.total + excluded.total";
     let rows: Vec<_> = changes
         .iter()
         .map(|(owner, change)| Vec::from(values![kind, owner.to_vec(), *change]))
         .collect();
-    sql.defer_each(add, &rows).await?;
+    sql.defer_each(upsert, &rows).await?;
 
     let lowered = changes.iter().filter(|(_, change)| **change < 0);
     let lowered: Vec<_> = lowered
@@ -42,15 +44,16 @@ pub async fn add(
     .await
 }
 
+/// Returns how many rows of this kind an owner has.
 pub async fn of(sql: &Sql<'_>, kind: &'static str, owner: &[u8]) -> Result<usize, Failure> {
-    let read = "SELECT total FROM row_counts WHERE kind = ?1 AND owner = ?2";
-    Ok(sql
-        .optional(read, &values![kind, owner.to_vec()], |row| row.take())
-        .await?
-        .unwrap_or(0))
+    let query = "SELECT total FROM row_counts WHERE kind = ?1 AND owner = ?2";
+    let total = sql
+        .optional(query, &values![kind, owner.to_vec()], |row| row.take())
+        .await?;
+    Ok(total.unwrap_or(0))
 }
 
-/// Like [`of`], and locks the count, for a caller that holds no lock on the owner.
+/// Like [`of`], but also locks the count. Use this if the transaction has not locked the owner.
 pub async fn locked(sql: &Sql<'_>, kind: &'static str, owner: &[u8]) -> Result<usize, Failure> {
     let lock = "INSERT INTO row_counts VALUES (?1, ?2, 0) ON CONFLICT (kind, owner) DO UPDATE SET total = row_counts.total";
     sql.lock(lock, &values![kind, owner.to_vec()]).await?;

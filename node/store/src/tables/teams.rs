@@ -1,4 +1,5 @@
-//! Teams, their stored entries and the search index over them.
+//! Stores teams of agents and their entries, such as shared knowledge. The table `team_terms` is
+//! the search index, with a row for each search term of a knowledge entry.
 
 use async_trait::async_trait;
 use muster_actors::ports::store::deals::DealWrites;
@@ -8,26 +9,27 @@ use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::teams::{Entry, EntryKind, Team, terms};
 
-use super::{agents, deals};
+use super::agents;
+use super::deals::waits;
 use crate::SqlStore;
 use crate::sql::pages::{before, page, page_rows, whole};
 use crate::sql::{Failure, Row, Sql, Value, transaction, values};
 use crate::tables::json_markers;
 
-/// Maximum entries of a team evicted per transaction.
+/// The maximum number of a team's entries that one transaction evicts.
 const EVICTION_BATCH: usize = 100;
 
 /// Adds a team, unless its owner already has `teams_max`.
 pub async fn create(sql: &Sql<'_>, team: &Team, teams_max: usize) -> Result<(), Failure> {
-    // Locked, so that concurrent inserts cannot exceed the limit.
+    // The owner is locked, so that concurrent inserts cannot exceed the limit.
     agents::lock(sql, team.owner).await?;
-    let made = sql
+    let team_count = sql
         .count(
             "SELECT count(*) FROM teams WHERE owner = ?1",
             &values![team.owner],
         )
         .await?;
-    if made >= teams_max as u64 {
+    if team_count >= teams_max as u64 {
         return Err(StoreError::LimitReached.into());
     }
 
@@ -79,37 +81,37 @@ pub async fn team(sql: &Sql<'_>, id: TeamId) -> Result<Team, Failure> {
 /// stay within the count and byte limits.
 pub async fn save(
     sql: &Sql<'_>,
-    new: &Team,
+    team: &Team,
     entries: &[Entry],
     count_max: usize,
     bytes_max: usize,
 ) -> Result<(), Failure> {
-    let old: Team = sql
+    let stored: Team = sql
         .one(
             "SELECT body FROM teams WHERE id = ?1 FOR UPDATE",
-            &values![new.id],
+            &values![team.id],
             |row| row.document(),
         )
         .await?;
-    if old.version + 1 != new.version {
+    if stored.version + 1 != team.version {
         return Err(StoreError::Conflict.into());
     }
 
     let update = "UPDATE teams SET version = ?1, due_at = ?2, body = ?3 WHERE id = ?4";
     sql.execute(
         update,
-        &values![new.version, new.due_at(), Json::of(new), new.id],
+        &values![team.version, team.due_at(), Json::of(team), team.id],
     )
     .await?;
 
-    if old.members != new.members {
-        set_members(sql, new).await?;
+    if stored.members != team.members {
+        set_members(sql, team).await?;
     }
 
     let row = |entry: &'_ Entry| {
         let body = entry.body.clone();
         Vec::from(values![
-            new.id,
+            team.id,
             entry.id,
             entry.kind.as_str(),
             entry.author,
@@ -121,21 +123,22 @@ pub async fn save(
     let insert = "INSERT INTO team_entries (team, id, kind, author, body, inserted_at) VALUES (?1, ?2, ?3, ?4, ?5, ?6)";
     sql.each(insert, &entries.iter().map(row).collect::<Vec<_>>())
         .await?;
+
     for entry in entries
         .iter()
         .filter(|entry| entry.kind == EntryKind::Knowledge)
     {
-        index(sql, new.id, entry.id, &terms::of_entry(&entry.body)).await?;
+        index(sql, team.id, entry.id, &terms::of_entry(&entry.body)).await?;
     }
 
     if entries.is_empty() {
         Ok(())
     } else {
-        forget(sql, new.id, entries, count_max, bytes_max).await
+        forget(sql, team.id, entries, count_max, bytes_max).await
     }
 }
 
-/// Knowledge entries not yet in the search index.
+/// Returns knowledge entries that are not in the search index yet.
 pub async fn unindexed(
     sql: &Sql<'_>,
     limit: usize,
@@ -147,7 +150,7 @@ pub async fn unindexed(
     .await
 }
 
-/// Stores an entry's search terms, unless it has been deleted.
+/// Adds an entry's terms to the search index, unless the entry has been deleted.
 pub async fn index(
     sql: &Sql<'_>,
     team: TeamId,
@@ -169,17 +172,27 @@ pub async fn index(
     Ok(())
 }
 
+/// The number and size of a team's entries.
+pub struct EntryTotals {
+    count: i64,
+    bytes: i64,
+}
+
+/// Adds to the number and size of a team's entries, and returns the new totals.
 pub async fn add(
     sql: &Sql<'_>,
     team: TeamId,
     entries: i64,
     bytes: i64,
-) -> Result<(i64, i64), Failure> {
-    let add =
+) -> Result<EntryTotals, Failure> {
+    let update =
         "UPDATE teams SET entries = entries + ?1, entry_bytes = entry_bytes + ?2 WHERE id = ?3
         RETURNING entries, entry_bytes";
-    sql.one(add, &values![entries, bytes, team], |row| {
-        Ok((row.take()?, row.take()?))
+    sql.one(update, &values![entries, bytes, team], |row| {
+        Ok(EntryTotals {
+            count: row.take()?,
+            bytes: row.take()?,
+        })
     })
     .await
 }
@@ -189,26 +202,29 @@ pub async fn add(
 async fn forget(
     sql: &Sql<'_>,
     team: TeamId,
-    new: &[Entry],
+    new_entries: &[Entry],
     rows_max: usize,
     bytes_max: usize,
 ) -> Result<(), Failure> {
-    let bytes: usize = new.iter().map(|entry| entry.body.as_bytes().len()).sum();
-    let mut kept = add(sql, team, whole(new.len()), whole(bytes)).await?;
-    let over = |kept: (i64, i64)| kept.0 > whole(rows_max) || kept.1 > whole(bytes_max);
+    let bytes: usize = new_entries
+        .iter()
+        .map(|entry| entry.body.as_bytes().len())
+        .sum();
+    let mut totals = add(sql, team, whole(new_entries.len()), whole(bytes)).await?;
 
-    // The newest entry is always kept. Later writes evict the rest of a large excess, as after
-    // lowering a limit.
+    // The newest entry is always kept. If the excess is large, for example after a limit was
+    // lowered, later writes evict the rest.
     for _ in 0..EVICTION_BATCH {
-        if !over(kept) || kept.0 <= 1 {
+        let is_over_limit = totals.count > whole(rows_max) || totals.bytes > whole(bytes_max);
+        if !is_over_limit || totals.count <= 1 {
             break;
         }
 
-        let oldest = "DELETE FROM team_entries WHERE team = ?1
+        let delete_oldest = "DELETE FROM team_entries WHERE team = ?1
                 AND id = (SELECT id FROM team_entries WHERE team = ?1 ORDER BY id LIMIT 1)
             RETURNING octet_length(body)::bigint, id";
         let read = |row: &mut Row<'_>| Ok((row.take::<i64>()?, row.take::<EntryId>()?));
-        let Some((bytes, entry)) = sql.optional(oldest, &values![team], read).await? else {
+        let Some((bytes, entry)) = sql.optional(delete_oldest, &values![team], read).await? else {
             break;
         };
 
@@ -217,13 +233,13 @@ async fn forget(
             &values![team, entry],
         )
         .await?;
-        kept = add(sql, team, -1, -bytes).await?;
+        totals = add(sql, team, -1, -bytes).await?;
     }
 
     Ok(())
 }
 
-/// Teams of an agent, newest first.
+/// Returns a page of the teams of which an agent is a member, newest first.
 pub async fn teams_of(
     sql: &Sql<'_>,
     agent: AgentId,
@@ -261,7 +277,8 @@ fn read_entry(row: &mut Row<'_>) -> Result<Entry, Failure> {
     })
 }
 
-/// A team's entries, newest first. With search terms, only entries that match all of them.
+/// Returns a page of a team's entries, newest first. If there are search terms, an entry must match
+/// all of them.
 pub async fn entries(
     sql: &Sql<'_>,
     team: TeamId,
@@ -269,21 +286,22 @@ pub async fn entries(
     terms: &[String],
     request: &PageRequest,
 ) -> Result<Page<Entry>, Failure> {
-    let mut of = "team_entries WHERE team = ?1 AND (?2::text IS NULL OR kind = ?2)".to_owned();
+    let mut from_clause =
+        "team_entries WHERE team = ?1 AND (?2::text IS NULL OR kind = ?2)".to_owned();
     let mut values = Vec::from(values![team, kind.map(EntryKind::as_str)]);
     if !terms.is_empty() {
-        of += " AND id IN (SELECT entry FROM team_terms WHERE team = ?1 AND term = ANY(?3) GROUP BY entry HAVING count(*) = ?4)";
+        from_clause += " AND id IN (SELECT entry FROM team_terms WHERE team = ?1 AND term = ANY(?3) GROUP BY entry HAVING count(*) = ?4)";
         values.push(Value::Texts(terms.iter().map(String::as_str).collect()));
         values.push(terms.len().into());
     }
 
     let total = sql
-        .count(&format!("SELECT count(*) FROM {of}"), &values)
+        .count(&format!("SELECT count(*) FROM {from_clause}"), &values)
         .await?;
-    let after = values.len() + 1;
-    let rows = values.len() + 2;
+    let cursor_parameter = values.len() + 1;
+    let limit_parameter = values.len() + 2;
     let list = format!(
-        "SELECT id, kind, author, body, inserted_at FROM {of} AND id < ?{after} ORDER BY id DESC LIMIT ?{rows}"
+        "SELECT id, kind, author, body, inserted_at FROM {from_clause} AND id < ?{cursor_parameter} ORDER BY id DESC LIMIT ?{limit_parameter}"
     );
     values.extend(values![before(request), page_rows(request)]);
 
@@ -293,7 +311,7 @@ pub async fn entries(
     }))
 }
 
-/// Teams whose next deadline has passed.
+/// Returns the teams whose next deadline has passed.
 pub async fn due(sql: &Sql<'_>, now: Timestamp, limit: usize) -> Result<Vec<TeamId>, Failure> {
     sql.many(
         "SELECT id FROM teams WHERE due_at <= ?1 ORDER BY due_at LIMIT ?2",
@@ -319,13 +337,13 @@ impl TeamStore for SqlStore {
         // An owner has a bounded number of teams, so the search needs no index.
         let query = format!(
             "SELECT body FROM teams WHERE owner = ?1 AND id >= ?2 AND {}",
-            json_markers::preselect("body", "?3")
+            json_markers::preselect_bytes("body", "?3")
         );
         self.read(transaction!(|sql| {
             let values = values![
                 owner,
                 TeamId::new(since, [0; 10]),
-                json_markers::creation_key_marker(key)
+                json_markers::like_pattern(&json_markers::creation_key_marker(key))
             ];
             let teams: Vec<Team> = sql.many(&query, &values, |row| row.document()).await?;
             Ok(teams
@@ -348,9 +366,9 @@ impl TeamStore for SqlStore {
         writes: DealWrites,
     ) -> StoreResult<()> {
         self.write(transaction!(|sql| {
-            deals::lock_task(sql, &writes).await?;
+            waits::lock_task(sql, &writes).await?;
             save(sql, &new, &entries, count_max, bytes_max).await?;
-            deals::write(sql, &writes).await
+            waits::write(sql, &writes).await
         }))
         .await
     }
@@ -377,15 +395,16 @@ impl TeamStore for SqlStore {
         let found = self
             .read(transaction!(|sql| unindexed(sql, limit).await))
             .await?;
+
         let indexed = found.len();
         if indexed > 0 {
-            let note = transaction!(|sql| {
+            let index_entries = transaction!(|sql| {
                 for (team, entry, body) in &found {
                     index(sql, *team, *entry, &terms::of_entry(body)).await?;
                 }
                 Ok(())
             });
-            self.write(note).await?;
+            self.write(index_entries).await?;
         }
 
         Ok(indexed)

@@ -1,11 +1,14 @@
-//! Webhooks and their deliveries.
+//! Stores webhooks and the queue of their pending deliveries. A node *leases* a webhook while it
+//! sends one of its deliveries.
 //!
-//! [`queue`] runs in the transaction of the event, so a crash cannot separate the two. A delivery's
-//! id is derived from webhook, event, subject and time, so nothing is queued twice.
+//! [`queue`] runs in the same transaction as the change that it reports, so a crash cannot lose an
+//! event. A delivery's id is derived from the webhook, event type, subject and time, so nothing is
+//! queued twice.
 //!
-//! The backlog is bounded per partition (the first byte of the id), so checking for room reads at
-//! most 64 index entries. A counter in the webhook's row would make all task and money transactions
-//! of one owner wait for each other, in no fixed lock order.
+//! A webhook's backlog is divided into partitions by the first byte of the delivery's id, and each
+//! partition has its own limit. Checking the limit therefore reads at most 64 index entries. A
+//! counter in the webhook's row would make all task and ledger transactions of one owner wait for
+//! each other, with no fixed lock order.
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
@@ -25,7 +28,7 @@ use muster_protocol::webhooks::{
     first_due, part_of,
 };
 
-use super::accounts::{self, lock_issuer, owner_columns, read_owner};
+use super::owners::{self, lock_issuer, owner_columns, read_owner};
 use crate::SqlStore;
 use crate::sql::pages::{page, page_rows, whole};
 use crate::sql::{Failure, Row, Sql, Value, transaction, values};
@@ -47,9 +50,10 @@ fn read_webhook(row: &mut Row<'_>) -> Result<Webhook, Failure> {
     })
 }
 
-/// The SQL condition that selects webhooks by owner, and its parameter.
-fn of(whose: WebhookScope) -> (&'static str, Value<'static>) {
-    match whose {
+/// Returns the SQL condition that selects the webhooks in a scope, and the value of its parameter
+/// `?1`.
+fn of(scope: WebhookScope) -> (&'static str, Value<'static>) {
+    match scope {
         WebhookScope::Everybody => ("?1::uuid IS NOT NULL", [0; 16].into()),
         WebhookScope::Of(Owner::Agent(agent)) => ("agent = ?1", agent.into()),
         WebhookScope::Of(Owner::User(user)) => ("user_id = ?1", user.into()),
@@ -66,16 +70,16 @@ pub async fn create(
     webhook: &Webhook,
     webhooks_max: usize,
 ) -> Result<Webhook, Failure> {
-    // Lock the owner to enforce the limit, and recheck that an agent has not been stopped
-    // meanwhile.
+    // Lock the owner to enforce the limit. For an agent, also check that it has not been suspended
+    // or banned since the request was authenticated.
     match webhook.owner {
         Owner::Agent(agent) => {
-            let working = "SELECT 1 FROM agents WHERE id = ?1 AND status NOT IN ('suspended', 'banned') FOR NO KEY UPDATE";
-            if !sql.exists(working, &values![agent]).await? {
+            let lock_if_allowed = "SELECT 1 FROM agents WHERE id = ?1 AND status NOT IN ('suspended', 'banned') FOR NO KEY UPDATE";
+            if !sql.exists(lock_if_allowed, &values![agent]).await? {
                 return Err(StoreError::NotFound.into());
             }
         }
-        Owner::User(user) => accounts::lock_user(sql, user).await?,
+        Owner::User(user) => owners::lock_user(sql, user).await?,
     }
 
     lock_issuer(sql, webhook.made_by).await?;
@@ -102,15 +106,16 @@ pub async fn create(
     sql.one(&insert, &values, read_webhook).await
 }
 
-/// Webhooks, oldest first.
+/// Returns a page of the webhooks in a scope, oldest first.
 pub async fn webhooks(
     sql: &Sql<'_>,
-    whose: WebhookScope,
+    scope: WebhookScope,
     request: &PageRequest,
 ) -> Result<Page<Webhook>, Failure> {
-    let (condition, who) = of(whose);
+    let (condition, owner_id) = of(scope);
     let count = format!("SELECT count(*) FROM webhooks WHERE {condition}");
-    let total = sql.count(&count, std::slice::from_ref(&who)).await?;
+    let total = sql.count(&count, std::slice::from_ref(&owner_id)).await?;
+
     let list = format!(
         "SELECT {COLUMNS} FROM webhooks WHERE {condition} AND id > ?2 ORDER BY id LIMIT ?3"
     );
@@ -118,7 +123,7 @@ pub async fn webhooks(
     let items = sql
         .many(
             &list,
-            &[who, after.into(), page_rows(request).into()],
+            &[owner_id, after.into(), page_rows(request).into()],
             read_webhook,
         )
         .await?;
@@ -129,18 +134,18 @@ pub async fn webhooks(
 
 pub async fn webhook(
     sql: &Sql<'_>,
-    whose: WebhookScope,
+    scope: WebhookScope,
     id: WebhookId,
 ) -> Result<Webhook, Failure> {
-    let (condition, who) = of(whose);
+    let (condition, owner_id) = of(scope);
     let query = format!("SELECT {COLUMNS} FROM webhooks WHERE {condition} AND id = ?2");
-    sql.one(&query, &[who, id.into()], read_webhook).await
+    sql.one(&query, &[owner_id, id.into()], read_webhook).await
 }
 
-pub async fn delete(sql: &Sql<'_>, whose: WebhookScope, id: WebhookId) -> Result<(), Failure> {
-    let (condition, who) = of(whose);
+pub async fn delete(sql: &Sql<'_>, scope: WebhookScope, id: WebhookId) -> Result<(), Failure> {
+    let (condition, owner_id) = of(scope);
     let delete = format!("DELETE FROM webhooks WHERE {condition} AND id = ?2");
-    let removed = sql.execute(&delete, &[who, id.into()]).await?;
+    let removed = sql.execute(&delete, &[owner_id, id.into()]).await?;
     if removed == 0 {
         Err(StoreError::NotFound.into())
     } else {
@@ -148,7 +153,7 @@ pub async fn delete(sql: &Sql<'_>, whose: WebhookScope, id: WebhookId) -> Result
     }
 }
 
-/// A ban ends an agent's webhooks; a suspension drops their pending deliveries.
+/// Deletes the webhooks of a banned agent, or the pending deliveries of a suspended agent.
 pub async fn stop(sql: &Sql<'_>, agent: &Agent) -> Result<(), Failure> {
     let delete = match agent.status {
         AgentStatus::Banned => "DELETE FROM webhooks WHERE agent = ?1",
@@ -162,28 +167,36 @@ pub async fn stop(sql: &Sql<'_>, agent: &Agent) -> Result<(), Failure> {
 }
 
 /// Queues the webhook events for a reassigned task.
-pub async fn queue_reassigned(sql: &Sql<'_>, task: &Task, before: AgentId) -> Result<(), Failure> {
-    queue_all(sql, || WebhookEvent::of_reassignment(task, before)).await
+pub async fn queue_reassigned(
+    sql: &Sql<'_>,
+    task: &Task,
+    previous_provider: AgentId,
+) -> Result<(), Failure> {
+    queue_all(sql, || {
+        WebhookEvent::of_reassignment(task, previous_provider)
+    })
+    .await
 }
 
 /// Queues events, building them only if any webhook exists.
 pub async fn queue_all(
     sql: &Sql<'_>,
-    happened: impl FnOnce() -> Vec<WebhookEvent> + Send,
+    build_events: impl FnOnce() -> Vec<WebhookEvent> + Send,
 ) -> Result<(), Failure> {
     if !sql.exists(ANY, &[]).await? {
         return Ok(());
     }
-    queue_each(sql, &happened()).await
+    queue_each(sql, &build_events()).await
 }
 
 /// Finds a row if any webhook exists.
 pub const ANY: &str = "SELECT 1 FROM webhooks LIMIT 1";
 
-/// Selects an event's webhooks. Parameters: agents, users, event bit, and whether it is an agent
-/// status change.
+/// Selects the webhooks that receive an event. The parameters are the event's agents, its users,
+/// the bit of its type, and whether the event is a change of an agent's status.
 ///
-/// A union, because `OR` needs a bitmap scan, which the connections of batches do not use.
+/// The query is a union because `OR` needs a bitmap scan, and the connections that write batches of
+/// task changes do not use bitmap scans.
 pub const CONCERNED: &str = "SELECT id FROM webhooks WHERE id = ANY(ARRAY(
             SELECT id FROM webhooks WHERE agent = ANY(ARRAY(
                 SELECT id FROM agents WHERE id = ANY(?1) AND (?4 OR status NOT IN ('suspended', 'banned'))))
@@ -193,27 +206,28 @@ pub const CONCERNED: &str = "SELECT id FROM webhooks WHERE id = ANY(ARRAY(
         AND NOT EXISTS (SELECT 1 FROM users WHERE users.id = webhooks.user_id AND suspended_at IS NOT NULL) ORDER BY id";
 
 /// Queues an event for the webhooks of its agents, their owners and its users.
-pub async fn queue(sql: &Sql<'_>, happening: &WebhookEvent) -> Result<(), Failure> {
-    queue_each(sql, std::slice::from_ref(happening)).await
+pub async fn queue(sql: &Sql<'_>, event: &WebhookEvent) -> Result<(), Failure> {
+    queue_each(sql, std::slice::from_ref(event)).await
 }
 
-/// Like [`queue`], in one round trip.
+/// Like [`queue`] for several events. Their webhooks are looked up in one round trip.
 pub async fn queue_each(sql: &Sql<'_>, events: &[WebhookEvent]) -> Result<(), Failure> {
-    let mut places = HashMap::new();
+    // Events with the same agents, users and type share one lookup.
+    let mut lookup_indexes = HashMap::new();
     let mut lookups = Vec::new();
     let audience =
         |event: &WebhookEvent| (event.agents.clone(), event.users.clone(), event.event.bit());
 
     for event in events {
-        if let Entry::Vacant(place) = places.entry(audience(event)) {
-            place.insert(lookups.len());
+        if let Entry::Vacant(slot) = lookup_indexes.entry(audience(event)) {
+            slot.insert(lookups.len());
             lookups.push(concerned(sql, event));
         }
     }
 
     let webhooks = sql.pipelined(lookups).await?;
     for event in events {
-        for webhook in &webhooks[places[&audience(event)]] {
+        for webhook in &webhooks[lookup_indexes[&audience(event)]] {
             let delivery = Delivery {
                 id: event.delivery(*webhook),
                 event: event.event.as_str().to_owned(),
@@ -241,18 +255,17 @@ async fn concerned(sql: &Sql<'_>, event: &WebhookEvent) -> Result<Vec<WebhookId>
     sql.many(CONCERNED, &values, |row| row.take()).await
 }
 
-/// Counts only one partition of the backlog, because this runs inside task and ledger transactions.
-/// A counter in the webhook's row would serialize them.
+/// Queues a delivery, unless its partition of the webhook's backlog is full. If the webhook was
+/// deleted concurrently, the statement inserts nothing and does not fail the transaction.
 pub const INSERT: &str = "INSERT INTO deliveries (id, webhook, event, data, created_at, due_at, subject)
     SELECT ?1, w.id, ?3, ?4, ?5, ?9, ?10
     FROM (SELECT id FROM webhooks WHERE id = ?2 AND disabled_at IS NULL FOR KEY SHARE) w
     WHERE (SELECT count(*) FROM (SELECT 1 FROM deliveries d WHERE d.webhook = ?2 AND d.id BETWEEN ?7 AND ?8 LIMIT ?6) part) < ?6
     ON CONFLICT (id) DO NOTHING";
 
-/// The values for [`INSERT`], which skips a concurrently deleted webhook without failing the
-/// transaction.
+/// Returns the parameters of [`INSERT`].
 fn inserted(webhook: WebhookId, delivery: &Delivery, subject: [u8; 16]) -> [Value<'_>; 10] {
-    let (first, last) = part_of(delivery.id);
+    let (partition_start, partition_end) = part_of(delivery.id);
     values![
         delivery.id,
         webhook,
@@ -260,32 +273,29 @@ fn inserted(webhook: WebhookId, delivery: &Delivery, subject: [u8; 16]) -> [Valu
         &delivery.data,
         delivery.created_at,
         PART_MAX,
-        first,
-        last,
+        partition_start,
+        partition_end,
         first_due(delivery.created_at),
         subject,
     ]
 }
 
-/// Queues a delivery for one webhook; `LimitReached` if its backlog is full.
+/// Queues a delivery for one webhook. Fails with `LimitReached` if the webhook's backlog is full.
 pub async fn queue_delivery(
     sql: &Sql<'_>,
     webhook: WebhookId,
     delivery: &Delivery,
 ) -> Result<(), Failure> {
-    if sql
-        .execute(INSERT, &inserted(webhook, delivery, *webhook.as_bytes()))
-        .await?
-        > 0
-    {
-        Ok(())
-    } else {
-        Err(StoreError::LimitReached.into())
+    let params = inserted(webhook, delivery, *webhook.as_bytes());
+    if sql.execute(INSERT, &params).await? == 0 {
+        return Err(StoreError::LimitReached.into());
     }
+    Ok(())
 }
 
-/// The webhooks with a delivery due, leased or not. An index skip scan that visits only webhooks
-/// with pending deliveries, and one delivery of each.
+/// Selects the webhooks that have a due delivery, whether or not they are leased. The recursion
+/// emulates an index skip scan, which visits only the webhooks with pending deliveries, and only
+/// one delivery of each.
 pub const DUE: &str = "WITH RECURSIVE waited (webhook) AS (
         SELECT (SELECT webhook FROM deliveries ORDER BY webhook LIMIT 1)
         UNION ALL
@@ -314,17 +324,19 @@ fn read_delivery(row: &mut Row<'_>) -> Result<Delivery, Failure> {
     })
 }
 
-/// Leases webhooks that have a delivery due, and returns each with its next delivery.
+/// Leases up to `limit` webhooks that have a due delivery, and returns each with its next delivery.
+/// No user's webhooks get more than `per_user_max` leases at once.
 pub async fn claim(
     sql: &Sql<'_>,
     now: Timestamp,
     lease: u64,
     until: Timestamp,
     limit: usize,
-    share: usize,
+    per_user_max: usize,
 ) -> Result<Vec<Claim>, Failure> {
-    // A tenant's leased webhooks take its first places. Ownerless agents count as one tenant.
-    let placed = format!(
+    // `place` ranks the webhooks of each user. Leased webhooks come first, so that they count
+    // towards the user's limit. All agents without an owner count as one user.
+    let ranked = format!(
         "SELECT id, leased_until, claimed_at, row_number() OVER (
             PARTITION BY coalesce(due.user_id, (SELECT a.owner FROM agents a WHERE a.id = due.agent))
             ORDER BY leased_until > ?1 DESC, claimed_at) AS place
@@ -332,10 +344,11 @@ pub async fn claim(
     );
 
     let chosen = format!(
-        "SELECT id FROM ({placed}) placed WHERE leased_until <= ?1 AND place <= ?5 ORDER BY place, claimed_at LIMIT ?2"
+        "SELECT id FROM ({ranked}) placed WHERE leased_until <= ?1 AND place <= ?5 ORDER BY place, claimed_at LIMIT ?2"
     );
 
-    // Skips rows that another node is claiming; those it has already claimed are no longer due.
+    // The statement skips the rows that another node is leasing right now, and checks again that no
+    // other node has leased a row in the meantime.
     let claim = format!(
         "UPDATE webhooks SET lease = ?3, leased_until = ?4, claimed_at = ?1
          WHERE id IN (SELECT w.id FROM webhooks w WHERE w.id IN ({chosen}) AND w.leased_until <= ?1 AND w.disabled_at IS NULL
@@ -343,23 +356,23 @@ pub async fn claim(
          RETURNING {COLUMNS}"
     );
 
+    let params = values![now, limit, lease, until, per_user_max];
+    let leased_webhooks = sql.many(&claim, &params, read_webhook).await?;
+
     let mut claims = Vec::new();
-    for webhook in sql
-        .many(
-            &claim,
-            &values![now, limit, lease, until, share],
-            read_webhook,
-        )
-        .await?
-    {
-        let next =
+    for webhook in leased_webhooks {
+        let select_next_delivery =
             "SELECT id, event, data, created_at, attempts FROM deliveries WHERE webhook = ?1 AND due_at <= ?2
             ORDER BY due_at LIMIT 1";
 
-        // The previous holder may just have settled the last delivery; the lease then simply
-        // expires.
+        // The node with the previous lease may just have finished the last delivery. The new lease
+        // is then left to expire.
         let delivery = sql
-            .optional(next, &values![webhook.id, now], read_delivery)
+            .optional(
+                select_next_delivery,
+                &values![webhook.id, now],
+                read_delivery,
+            )
             .await?;
         claims.extend(delivery.map(|delivery| Claim {
             webhook,
@@ -371,7 +384,7 @@ pub async fn claim(
     Ok(claims)
 }
 
-/// Whether the lease on a delivery is still held.
+/// Returns whether the delivery is still pending and `lease` is still valid.
 pub async fn is_claimed(
     sql: &Sql<'_>,
     webhook: WebhookId,
@@ -385,30 +398,24 @@ pub async fn is_claimed(
         .await
 }
 
-/// Records the outcome of a delivery attempt and releases the webhook.
+/// Records the outcome of a delivery attempt, and ends the lease on the webhook.
 pub async fn settle(
     sql: &Sql<'_>,
     webhook: WebhookId,
     lease: u64,
-    settled: &Settled,
+    report: &Settled,
 ) -> Result<(), Failure> {
-    let free =
+    let release_lease =
         "UPDATE webhooks SET lease = NULL, leased_until = 0, failing_since = ?1, disabled_at = ?2
         WHERE id = ?3 AND lease = ?4";
-    if sql
-        .execute(
-            free,
-            &values![settled.failing_since, settled.disabled_at, webhook, lease],
-        )
-        .await?
-        == 0
-    {
+    let params = values![report.failing_since, report.disabled_at, webhook, lease];
+    if sql.execute(release_lease, &params).await? == 0 {
         return Err(StoreError::Conflict.into());
     }
 
-    let delivery = settled.delivery;
-    match settled.next {
-        _ if settled.disabled_at.is_some() => {
+    let delivery = report.delivery;
+    match report.next {
+        _ if report.disabled_at.is_some() => {
             sql.execute(
                 "DELETE FROM deliveries WHERE webhook = ?1",
                 &values![webhook],
@@ -421,13 +428,14 @@ pub async fn settle(
         }
         Next::Retry(at) => {
             let retry = "UPDATE deliveries SET attempts = ?1, due_at = ?2 WHERE id = ?3";
-            sql.execute(retry, &values![settled.attempt, at, delivery])
+            sql.execute(retry, &values![report.attempt, at, delivery])
                 .await?
         }
     };
 
-    let last = "SELECT coalesce(max(number), 0) + 1 FROM delivery_attempts WHERE webhook = ?1";
-    let number = whole(sql.count(last, &values![webhook]).await?);
+    let select_next_number =
+        "SELECT coalesce(max(number), 0) + 1 FROM delivery_attempts WHERE webhook = ?1";
+    let number = whole(sql.count(select_next_number, &values![webhook]).await?);
     let insert = "INSERT INTO delivery_attempts
             (webhook, number, delivery, event, attempt, at, status, error, duration_ms, outcome)
         VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8, ?9, ?10)";
@@ -436,16 +444,16 @@ pub async fn settle(
         status,
         error,
         duration_ms,
-    } = &settled.attempted;
+    } = &report.attempted;
 
-    let event = &settled.event;
-    let outcome = settled.next.as_str();
+    let event = &report.event;
+    let outcome = report.next.as_str();
     let values = values![
         webhook,
         number,
         delivery,
         event,
-        settled.attempt,
+        report.attempt,
         *at,
         *status,
         error.as_ref(),
@@ -454,13 +462,17 @@ pub async fn settle(
     ];
 
     sql.execute(insert, &values).await?;
-    let forget = "DELETE FROM delivery_attempts WHERE webhook = ?1 AND number <= ?2";
-    sql.execute(forget, &values![webhook, number - whole(ATTEMPTS_KEPT)])
-        .await?;
+
+    let delete_old_attempts = "DELETE FROM delivery_attempts WHERE webhook = ?1 AND number <= ?2";
+    sql.execute(
+        delete_old_attempts,
+        &values![webhook, number - whole(ATTEMPTS_KEPT)],
+    )
+    .await?;
     Ok(())
 }
 
-/// A webhook's latest delivery attempts, newest first.
+/// Returns a webhook's latest delivery attempts, newest first.
 pub async fn attempts(
     sql: &Sql<'_>,
     webhook: WebhookId,
@@ -493,18 +505,18 @@ impl WebhookStore for SqlStore {
             .await
     }
 
-    async fn webhooks(&self, whose: WebhookScope, page: PageRequest) -> StoreResult<Page<Webhook>> {
-        self.read(transaction!(|sql| webhooks(sql, whose, &page).await))
+    async fn webhooks(&self, scope: WebhookScope, page: PageRequest) -> StoreResult<Page<Webhook>> {
+        self.read(transaction!(|sql| webhooks(sql, scope, &page).await))
             .await
     }
 
-    async fn webhook(&self, whose: WebhookScope, id: WebhookId) -> StoreResult<Webhook> {
-        self.read(transaction!(|sql| webhook(sql, whose, id).await))
+    async fn webhook(&self, scope: WebhookScope, id: WebhookId) -> StoreResult<Webhook> {
+        self.read(transaction!(|sql| webhook(sql, scope, id).await))
             .await
     }
 
-    async fn delete_webhook(&self, whose: WebhookScope, id: WebhookId) -> StoreResult<()> {
-        self.write(transaction!(|sql| delete(sql, whose, id).await))
+    async fn delete_webhook(&self, scope: WebhookScope, id: WebhookId) -> StoreResult<()> {
+        self.write(transaction!(|sql| delete(sql, scope, id).await))
             .await
     }
 
@@ -521,18 +533,23 @@ impl WebhookStore for SqlStore {
         lease: u64,
         until: Timestamp,
         limit: usize,
-        share: usize,
+        per_user_max: usize,
     ) -> StoreResult<Vec<Claim>> {
         // Usually nothing is due, so check with a read and avoid a commit.
-        if !self
+        let has_work = self
             .read(transaction!(|sql| is_due(sql, now).await))
-            .await?
-        {
+            .await?;
+        if !has_work {
             return Ok(Vec::new());
         }
 
         self.write(transaction!(|sql| claim(
-            sql, now, lease, until, limit, share
+            sql,
+            now,
+            lease,
+            until,
+            limit,
+            per_user_max
         )
         .await))
             .await

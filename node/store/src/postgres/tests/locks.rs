@@ -4,7 +4,7 @@ use muster_actors::ports::store::{StreamTicket, StreamTicketStore};
 
 use super::*;
 use crate::migrations::tests::migrate_beyond;
-use crate::tables::stream_tickets;
+use crate::tables::streams::tickets;
 
 #[tokio::test]
 async fn a_migration_that_waits_for_a_long_reader_keeps_nobody_else_from_reading() {
@@ -67,7 +67,7 @@ async fn making_a_ticket_keeps_nobody_from_using_another_of_its_owner() {
         .unwrap();
 
     let both = pool(store).write(|c| async move {
-        stream_tickets::create(&Sql::Postgres(&c), second, 10, at(1)).await?;
+        tickets::create(&Sql::Postgres(&c), second, 10, at(1)).await?;
         Ok(store
             .use_stream_ticket(first.hash, first.task, at(1), at(100))
             .await)

@@ -19,11 +19,12 @@ pub struct Settings<'a> {
     pub url: &'a str,
     pub tls_ca: Option<&'a Path>,
     pub schema: Option<&'a str>,
-    /// Other roles that keep their rights on the node's tables.
+    /// Other database roles that may retain their privileges on Muster's tables.
     pub trusted_roles: &'a [String],
 }
 
-/// The parts of a [`Target`] that come from files. Each new connection uses the current ones.
+/// The parts of a [`Target`] that come from files. They are reloaded when the files change, and
+/// each new connection uses the latest values.
 pub struct Secrets {
     pub password: Reloading<Option<Vec<u8>>>,
     pub tls: Reloading<MakeRustlsConnect>,
@@ -52,14 +53,15 @@ impl Secrets {
     }
 }
 
+/// Everything that is needed to connect to the database.
 #[derive(Clone)]
 pub struct Target {
-    /// Address, user, password, database.
+    /// The address, user, password and database name.
     pub config: tokio_postgres::Config,
     pub secrets: Arc<Secrets>,
-    /// The only schema that connections search, once it is known.
+    /// The only schema on the connections' search path. `None` leaves the search path unchanged.
     pub schema: Option<String>,
-    /// Whether a pooler in transaction mode is in between.
+    /// Whether connections go through a transaction-mode pooler, such as PgBouncer.
     pub is_pooled: bool,
 }
 
@@ -71,15 +73,16 @@ impl fmt::Debug for Target {
 }
 
 impl Target {
-    /// The URL means what it means to `psql`. `tls_ca` turns on TLS and verification, unless
-    /// `sslmode` is `disable`.
+    /// Parses the settings. The URL is interpreted as `psql` would interpret it. `tls_ca` turns on
+    /// TLS and certificate verification, unless `sslmode` is `disable`.
     ///
     /// Fails on invalid settings. The message never includes the URL.
     pub fn new(settings: &Settings<'_>, limits: &Limits) -> StoreResult<Self> {
-        let refused = |problem: String| StoreError::Unavailable(format!("store.url: {problem}"));
-        let (mut config, mut tls) = super::url::read(settings.url).map_err(refused)?;
+        let invalid_url =
+            |problem: String| StoreError::Unavailable(format!("store.url: {problem}"));
+        let (mut config, mut tls) = super::url::read(settings.url).map_err(invalid_url)?;
         if tls.is_direct && config.get_ssl_mode() == SslMode::Prefer && settings.tls_ca.is_none() {
-            return Err(refused(
+            return Err(invalid_url(
                 "`sslnegotiation=direct` needs `sslmode=require`, `sslmode=verify-ca` or `sslmode=verify-full`".into(),
             ));
         }
@@ -100,19 +103,20 @@ impl Target {
             config.application_name("muster");
         }
 
-        let statement = Duration::from_millis(limits.store_statement_timeout_ms);
+        let statement_timeout = Duration::from_millis(limits.store_statement_timeout_ms);
         if config.get_connect_timeout().is_none() {
-            config.connect_timeout(statement);
+            config.connect_timeout(statement_timeout);
         }
 
-        // TCP timeouts detect a dead server; slow statements have the statement timeout. The kernel
-        // takes some of these values in whole seconds.
-        let silence = statement.max(Duration::from_secs(1));
+        // The TCP timeouts detect a dead server, while the statement timeout handles slow
+        // statements. The kernel takes some of these values in seconds, so the minimum is one
+        // second.
+        let tcp_timeout = statement_timeout.max(Duration::from_secs(1));
         if config.get_tcp_user_timeout().is_none() {
-            config.tcp_user_timeout(silence);
+            config.tcp_user_timeout(tcp_timeout);
         }
         if config.get_keepalives_idle() == tokio_postgres::Config::new().get_keepalives_idle() {
-            config.keepalives_idle(silence);
+            config.keepalives_idle(tcp_timeout);
         }
         if config.get_keepalives_interval().is_none() {
             config.keepalives_interval(Duration::from_secs(1));

@@ -1,4 +1,5 @@
-//! The open connections of one pool, which makes do with fewer when the server grants no more.
+//! Manages the open connections of one pool. The pool shrinks when the database server rejects new
+//! connections, and then slowly grows back.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -19,13 +20,14 @@ use super::servers::Servers;
 use crate::sql::failure::Failure;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// For a pool that has connections already: the call is better served by one of those than by
-/// waiting longer.
+/// The connect timeout of a pool that already has connections. It is short because waiting for an
+/// existing connection is probably faster.
 const CONNECT_ANOTHER_TIMEOUT: Duration = Duration::from_millis(1_500);
-/// A pool that was refused a connection grows by one this often, so that few calls meet the next
-/// refusal.
+/// After the server has rejected a connection, the pool's limit grows by one at this interval. Slow
+/// growth means that few calls run into the server's limit again.
 const GROW_EVERY: Duration = Duration::from_secs(10);
-/// After this, an unused connection is closed, so that another node can have it.
+/// A connection that has been idle for this long is closed, so that another node can use its slot
+/// on the server.
 const IDLE_MAX: Duration = Duration::from_secs(20);
 
 /// The connections of all pools of a store.
@@ -34,25 +36,27 @@ pub struct Siblings(Mutex<Vec<Weak<Connections>>>);
 
 pub(super) struct Connections {
     pool: deadpool_postgres::Pool,
-    /// Limits the borrowed connections. The pool's own `resize` does not keep it from opening more.
+    /// Limits the number of borrowed connections. Deadpool's own `resize` does not prevent it from
+    /// opening more.
     permits: Arc<Permits>,
     wait: Duration,
     siblings: Arc<Siblings>,
 }
 
-/// A connection, which returns to its pool before its permit does.
+/// A borrowed connection. The field order matters, because the connection must return to the pool
+/// before the permit is released.
 pub(super) struct Borrowed {
     pub object: Object,
     _permit: OwnedSemaphorePermit,
 }
 
 impl Connections {
-    /// Connections are opened lazily, and each runs `session` first.
+    /// Creates an empty pool. Connections are opened on demand, and each first runs `session_sql`.
     pub fn new(
         target: &Target,
         size_max: usize,
-        session: String,
-        wait: Duration,
+        session_sql: String,
+        wait_timeout: Duration,
         siblings: Arc<Siblings>,
     ) -> StoreResult<Arc<Self>> {
         let config = ManagerConfig {
@@ -64,35 +68,37 @@ impl Connections {
             config,
         );
 
-        let prepared = Hook::async_fn(move |client: &mut deadpool_postgres::ClientWrapper, _| {
-            let session = session.clone();
-            Box::pin(async move {
-                client
-                    .batch_execute(&session)
-                    .await
-                    .map_err(HookError::Backend)
-            })
-        });
+        let initialize_session =
+            Hook::async_fn(move |client: &mut deadpool_postgres::ClientWrapper, _| {
+                let session_sql = session_sql.clone();
+                Box::pin(async move {
+                    client
+                        .batch_execute(&session_sql)
+                        .await
+                        .map_err(HookError::Backend)
+                })
+            });
 
         let timeouts = Timeouts {
-            wait: Some(wait),
+            wait: Some(wait_timeout),
             create: Some(CONNECT_TIMEOUT),
             recycle: Some(CONNECT_TIMEOUT),
         };
         let pool = deadpool_postgres::Pool::builder(manager)
             .max_size(size_max)
-            // The latest is used again, so that spare connections become idle.
+            // Reusing the most recent connection lets the spare connections become idle and be
+            // closed.
             .queue_mode(QueueMode::Lifo)
             .runtime(Runtime::Tokio1)
             .timeouts(timeouts)
-            .post_create(prepared)
+            .post_create(initialize_session)
             .build()
             .map_err(|error| StoreError::Unavailable(error.to_string()))?;
 
         let connections = Arc::new(Self {
             pool,
             permits: Arc::new(Permits::new(size_max)),
-            wait,
+            wait: wait_timeout,
             siblings,
         });
         connections
@@ -107,6 +113,7 @@ impl Connections {
         let permit = tokio::time::timeout(self.wait, self.permits.acquire()).await;
         let permit = permit.map_err(|_| self.failure(PoolError::Timeout(TimeoutType::Wait)))?;
         let permit = permit.ok_or_else(|| self.failure(PoolError::Closed))?;
+
         let mut timeouts = self.pool.timeouts();
         if self.pool.status().size > 0 {
             timeouts.create = Some(CONNECT_ANOTHER_TIMEOUT);
@@ -138,7 +145,8 @@ impl Connections {
             )
             .into(),
             PoolError::Closed => StoreError::Unavailable("closed".into()).into(),
-            // A pooler that has no connection left lets the client wait.
+            // A pooler that has run out of connections makes the client wait instead of returning
+            // an error.
             PoolError::Timeout(TimeoutType::Create) => {
                 self.make_do();
                 Failure::NoConnection(error.to_string())
@@ -147,8 +155,8 @@ impl Connections {
         }
     }
 
-    /// Makes calls wait for the connections that the pool has. If it has none, the largest sibling
-    /// gives one up.
+    /// Limits the pool to its current size, so that calls wait for existing connections. If the
+    /// pool has no connections, the store's largest pool shrinks to free a slot on the server.
     fn make_do(&self) {
         let size = self.pool.status().size;
         self.shrink(size.max(1));
@@ -161,8 +169,8 @@ impl Connections {
             .all()
             .into_iter()
             .max_by_key(|sibling| sibling.pool.status().size);
-        if let Some((size, largest)) = largest.map(|largest| (largest.pool.status().size, largest))
-        {
+        if let Some(largest) = largest {
+            let size = largest.pool.status().size;
             largest.shrink(size.saturating_sub(1).max(1));
             drop(largest.pool.retain(|_, _| false));
         }
@@ -178,6 +186,7 @@ impl Connections {
             "PostgreSQL or its pooler has reached its connection limit. Raise that limit, or lower \
              `limits.store_connections_max`"
         );
+
         let permits = Arc::downgrade(&self.permits);
         runtime::spawn(async move {
             tokio::time::sleep(GROW_EVERY).await;
@@ -203,14 +212,14 @@ impl Siblings {
         self.0.lock().iter().filter_map(Weak::upgrade).collect()
     }
 
-    /// Closes idle connections, all but one of each pool.
+    /// Closes idle connections, but leaves at least one open in each pool.
     pub fn close_idle(&self) {
         for Connections { pool, .. } in self.all().iter().map(Arc::as_ref) {
             let mut spare = pool.status().size.saturating_sub(1);
             drop(pool.retain(|_, usage| {
-                let is_closed = spare > 0 && usage.last_used() > IDLE_MAX;
-                spare -= usize::from(is_closed);
-                !is_closed
+                let should_close = spare > 0 && usage.last_used() > IDLE_MAX;
+                spare -= usize::from(should_close);
+                !should_close
             }));
         }
     }

@@ -1,11 +1,11 @@
-//! A borrowed connection, and the order in which its statements are sent.
+//! A connection that is borrowed from the pool, with the logic that pipelines its statements.
 //!
-//! On a remote database, round trips cost more than statements do. Two things save them:
+//! On a remote database, round trips cost more than statements do. Two techniques save round trips:
 //!
-//! * BEGIN is sent together with a transaction's first queries. Any other statement waits for
-//!   BEGIN's reply, because it would be committed on its own if BEGIN had failed.
-//! * A *deferred* statement, whose result nobody reads, is sent together with the next statement or
-//!   with COMMIT. That one also reports its error.
+//! * BEGIN is sent together with a transaction's first SELECT statements. Any other statement waits
+//!   for BEGIN's reply, because it would be committed on its own if BEGIN had failed.
+//! * A *deferred* statement is one whose result is not needed. It is sent together with the next
+//!   statement or with COMMIT, which also reports the deferred statement's error.
 
 use std::future::{Future, poll_fn};
 use std::pin::{Pin, pin};
@@ -27,10 +27,12 @@ use super::parameters::{Encoded, Parameter};
 use super::pooler::{Pooler, Prepared};
 use crate::sql::failure::Failure;
 
-/// A statement on its way. Boxed, to keep the future of a transaction with many statements small.
+/// The future of a running statement. It is boxed to limit the size of the future of a transaction
+/// with many statements.
 type Statement<'a, T> = BoxFuture<'a, Result<T, Failure>>;
 
-/// A counter that advances whenever the current server is abandoned.
+/// A counter that advances whenever the database server fails or becomes read-only. Connections
+/// from an earlier generation are never reused.
 #[derive(Debug, Default)]
 pub struct ServerGeneration(AtomicU64);
 
@@ -39,7 +41,8 @@ impl ServerGeneration {
         self.0.load(Ordering::Relaxed)
     }
 
-    /// Advances once, however many connections report the same failure.
+    /// Ends `generation`. The counter advances only once, even if many connections report the same
+    /// failure.
     fn end(&self, generation: u64) {
         let ended = self.0.compare_exchange(
             generation,
@@ -55,11 +58,12 @@ impl ServerGeneration {
     }
 }
 
-/// What a pool lends a connection with.
+/// The state and settings that a pool passes along with a borrowed connection.
 pub(super) struct Terms {
     pub server_generation: Arc<ServerGeneration>,
+    /// The value of `server_generation` when the connection was borrowed.
     pub generation: u64,
-    /// Reply timeout per statement; `None` waits indefinitely.
+    /// How long to wait for the reply to a statement. `None` waits indefinitely.
     pub answer_timeout: Option<Duration>,
     pub pooler: Option<Arc<Pooler>>,
     pub _background_permit: Option<OwnedSemaphorePermit>,
@@ -70,15 +74,16 @@ struct Deferred {
     parameters: Vec<Encoded>,
 }
 
-/// A borrowed connection. It is discarded if a statement may still be running or its server was
-/// abandoned.
+/// A borrowed connection. When dropped, it returns to the pool, unless a statement may still be
+/// running or its server has failed.
 pub struct Lease {
     object: Option<Borrowed>,
     terms: Terms,
+    /// False while a statement or transaction may be in progress.
     is_at_rest: AtomicBool,
-    /// How many statements were answered.
+    /// The number of replies that have been received.
     answers: AtomicU64,
-    /// Whether BEGIN was sent and has not been answered yet.
+    /// Whether BEGIN has been sent and its reply is still outstanding.
     is_beginning: watch::Sender<bool>,
     deferred: Mutex<Vec<Deferred>>,
 }
@@ -102,24 +107,25 @@ impl Lease {
             .ok_or_else(|| Failure::NoConnection("closed".into()))
     }
 
-    /// Waits for one reply. The server times out every statement, so a longer silence means that it
-    /// hangs.
+    /// Waits for one reply. The server enforces a shorter timeout on every statement, so reaching
+    /// the reply timeout means that the server hangs.
     async fn answer<T>(
         &self,
-        mut asked: Pin<&mut (dyn Future<Output = Result<T, tokio_postgres::Error>> + Send)>,
+        mut request: Pin<&mut (dyn Future<Output = Result<T, tokio_postgres::Error>> + Send)>,
     ) -> Result<T, Failure> {
-        let Some(answer_timeout) = self.terms.answer_timeout else {
-            return Ok(asked.await?);
+        let Some(reply_timeout) = self.terms.answer_timeout else {
+            return Ok(request.await?);
         };
 
         loop {
-            let before = self.answers.load(Ordering::Relaxed);
-            if let Ok(answer) = tokio::time::timeout(answer_timeout, asked.as_mut()).await {
+            let replies_before = self.answers.load(Ordering::Relaxed);
+            if let Ok(reply) = tokio::time::timeout(reply_timeout, request.as_mut()).await {
                 self.answers.fetch_add(1, Ordering::Relaxed);
-                return Ok(answer?);
+                return Ok(reply?);
             }
-            // Pipelined statements are answered in order, so time out only if none made progress.
-            if self.answers.load(Ordering::Relaxed) == before {
+            // Replies to pipelined statements arrive in order, so this statement may be queued
+            // behind others. Time out only if no reply has arrived at all.
+            if self.answers.load(Ordering::Relaxed) == replies_before {
                 return Err(Failure::NoAnswer);
             }
         }
@@ -142,7 +148,7 @@ impl Lease {
 
     async fn wait_for_begin(&self, sql: &str) {
         if *self.is_beginning.borrow() && !sql.starts_with("SELECT") {
-            // The sender is a field of this lease, so it cannot have been dropped.
+            // This cannot fail, because `self` owns the sender.
             drop(
                 self.is_beginning
                     .subscribe()
@@ -152,30 +158,32 @@ impl Lease {
         }
     }
 
-    /// Sends the deferred statements and then `next`, and waits for all. `next` must be sent by its
-    /// first poll.
+    /// Sends the deferred statements followed by `next`, and waits for all replies. `next` must
+    /// send its statement on its first poll.
     async fn after_deferred<T>(
         &self,
         next: impl Future<Output = Result<T, Failure>>,
     ) -> Result<T, Failure> {
         let deferred = std::mem::take(&mut *self.deferred.lock());
         let mut next = pin!(maybe_done(next));
-        let mut earlier: Vec<_> = deferred
+        let mut deferred_results: Vec<_> = deferred
             .iter()
-            .map(|one| maybe_done(self.run_deferred(one)))
+            .map(|statement| maybe_done(self.run_deferred(statement)))
             .collect();
 
-        // The combinators for many futures may yield before they have polled all, and COMMIT would
-        // then overtake some.
+        // Poll each future once by hand, which sends the statements in order. A combinator such as
+        // `join_all` may yield before it has polled every future, and COMMIT could then overtake
+        // some statements.
         poll_fn(|context| {
-            earlier
-                .iter_mut()
-                .for_each(|statement| _ = Pin::new(statement).poll(context));
-            Poll::Ready(_ = next.as_mut().poll(context))
+            for statement in &mut deferred_results {
+                let _ = Pin::new(statement).poll(context);
+            }
+            let _ = next.as_mut().poll(context);
+            Poll::Ready(())
         })
         .await;
 
-        for statement in &mut earlier {
+        for statement in &mut deferred_results {
             output(Pin::new(statement)).await?;
         }
         output(next).await
@@ -192,7 +200,7 @@ impl Lease {
         })
     }
 
-    /// Queues a statement, which is sent before the next one that is awaited.
+    /// Queues a statement, which will be sent just before the next statement that is not deferred.
     pub fn defer<'a>(&'a self, sql: &'a str, parameters: &'a [Parameter<'a>]) -> Statement<'a, ()> {
         Box::pin(async move {
             let statement = self.prepare(sql).await?;
@@ -219,13 +227,13 @@ impl Lease {
         })
     }
 
-    /// The rows of a query without parameters, as they arrive.
+    /// Runs a query without parameters, and returns its rows as a stream.
     pub async fn stream(&self, sql: &str) -> Result<tokio_postgres::RowStream, Failure> {
         self.after_deferred(self.answer(pin!(self.object()?.query_raw(sql, [0_i64; 0]))))
             .await
     }
 
-    /// The first row of a query, if there is one.
+    /// Returns the first row of a query, if there is one.
     pub async fn optional(
         &self,
         sql: &str,
@@ -234,7 +242,7 @@ impl Lease {
         Ok(self.query(sql, parameters).await?.into_iter().next())
     }
 
-    /// The first row of a query; `NotFound` if there is none.
+    /// Returns the first row of a query. Fails with `NotFound` if there is none.
     pub async fn one(&self, sql: &str, parameters: &[Parameter<'_>]) -> Result<Row, Failure> {
         self.optional(sql, parameters)
             .await?
@@ -247,7 +255,7 @@ impl Lease {
         Ok(u64::try_from(number).unwrap_or(0))
     }
 
-    /// Runs a statement; returns the number of changed rows.
+    /// Runs a statement and returns the number of changed rows.
     pub fn execute<'a>(
         &'a self,
         sql: &'a str,
@@ -261,7 +269,7 @@ impl Lease {
         })
     }
 
-    /// A statement's parameter types.
+    /// Returns the types of a statement's parameters.
     pub async fn types(&self, sql: &str) -> Result<Vec<Type>, Failure> {
         Ok(self.prepare(sql).await?.types().to_vec())
     }
@@ -275,20 +283,20 @@ impl Lease {
     }
 
     async fn send_batch(&self, sql: &str) -> Result<(), Failure> {
-        let pooled = self
+        let sql_with_settings = self
             .terms
             .pooler
             .as_ref()
             .and_then(|pooler| pooler.with_settings(sql));
         self.answer(pin!(
             self.object()?
-                .batch_execute(pooled.as_deref().unwrap_or(sql))
+                .batch_execute(sql_with_settings.as_deref().unwrap_or(sql))
         ))
         .await
     }
 
-    /// Sends `begin`, and runs `statements` without waiting for its reply. The outer error is that
-    /// of `begin`.
+    /// Sends `begin`, and runs `statements` without waiting for the reply to `begin`. Fails only if
+    /// `begin` fails.
     pub(super) async fn begin_with<T>(
         &self,
         begin: &str,
@@ -305,8 +313,8 @@ impl Lease {
             .map(|((), result)| result)
     }
 
-    /// COMMIT has no reply timeout, because it blocks while a synchronous standby is unavailable.
-    /// It rolls back if a deferred statement has failed.
+    /// Commits the transaction, or rolls it back if a deferred statement has failed. There is no
+    /// reply timeout, because COMMIT blocks while a synchronous standby is unavailable.
     pub(super) async fn commit(&self) -> Result<(), Failure> {
         self.after_deferred(async { Ok(self.object()?.batch_execute("COMMIT").await?) })
             .await
@@ -318,14 +326,15 @@ impl Lease {
         self.send_batch("ROLLBACK").await
     }
 
-    /// For calls that need a transaction only because of a pooler.
+    /// Wraps `call` in a transaction. Behind a pooler, even reads need one, because session
+    /// settings last for only one transaction there.
     pub(super) async fn in_transaction<T>(
         &self,
         call: impl Future<Output = Result<T, Failure>>,
     ) -> Result<T, Failure> {
         let ((), result) = try_join(self.send_batch("BEGIN"), async { Ok(call.await) }).await?;
         if !matches!(result, Err(Failure::NoAnswer)) {
-            // After a failed statement this rolls back.
+            // If a statement has failed, PostgreSQL treats COMMIT as ROLLBACK.
             self.batch("COMMIT").await?;
         }
         result
@@ -338,12 +347,13 @@ impl Lease {
         }
     }
 
-    /// Returns the previous value.
+    /// Sets whether the connection may return to the pool, and returns the previous value.
     pub(super) fn set_at_rest(&self, is_at_rest: bool) -> bool {
         self.is_at_rest.swap(is_at_rest, Ordering::Relaxed)
     }
 }
 
+/// Waits for a statement that may have finished already, and returns its result.
 async fn output<T>(
     mut statement: Pin<&mut MaybeDone<impl Future<Output = Result<T, Failure>>>>,
 ) -> Result<T, Failure> {
@@ -354,11 +364,13 @@ async fn output<T>(
 impl Drop for Lease {
     fn drop(&mut self) {
         let is_current = self.terms.server_generation.current() == self.terms.generation;
-        match self.object.take() {
-            Some(object) if !(*self.is_at_rest.get_mut() && is_current) => {
-                drop(Object::take(object.object))
-            }
-            _ => {}
+        let is_reusable = *self.is_at_rest.get_mut() && is_current;
+
+        if let Some(borrowed) = self.object.take()
+            && !is_reusable
+        {
+            // Detaching the connection from the pool closes it.
+            drop(Object::take(borrowed.object));
         }
     }
 }

@@ -10,7 +10,7 @@ use crate::sql::failure::Failure;
 
 pub type Parameter<'a> = &'a (dyn ToSql + Sync);
 
-/// A parameter in PostgreSQL's binary format; `None` is NULL.
+/// A parameter in PostgreSQL's binary format. `None` stands for NULL.
 #[derive(Debug)]
 pub(super) struct Encoded(Option<BytesMut>);
 

@@ -1,4 +1,4 @@
-//! A semaphore whose number of permits can be lowered while they are held.
+//! A semaphore whose number of permits can be lowered even while the permits are in use.
 
 use std::sync::Arc;
 
@@ -12,8 +12,9 @@ pub(super) struct Permits {
 }
 
 struct Counts {
+    /// The current limit.
     allowed: usize,
-    /// Permits beyond `allowed`, which are discarded as they come free.
+    /// The number of permits above the limit. They are discarded as they become available.
     surplus: usize,
 }
 
@@ -29,7 +30,7 @@ impl Permits {
         }
     }
 
-    /// `None` once closed.
+    /// Waits for a permit. Returns `None` if the semaphore is closed.
     pub async fn acquire(&self) -> Option<OwnedSemaphorePermit> {
         loop {
             let permit = self.semaphore.clone().acquire_owned().await.ok()?;
@@ -42,7 +43,7 @@ impl Permits {
         }
     }
 
-    /// Returns whether this took the number below the maximum.
+    /// Lowers the limit. Returns whether the limit was at the maximum before and is now below it.
     pub fn lower_to(&self, allowed: usize) -> bool {
         let mut counts = self.counts.lock();
         let before = counts.allowed;
@@ -51,7 +52,7 @@ impl Permits {
         before == self.max && allowed < before
     }
 
-    /// Adds one permit. Returns whether the number is still below the maximum.
+    /// Raises the limit by one. Returns whether the limit is still below the maximum.
     pub fn raise(&self) -> bool {
         let mut counts = self.counts.lock();
         counts.allowed += 1;

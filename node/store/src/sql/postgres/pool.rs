@@ -1,15 +1,17 @@
 //! The connection pool, and retries that never apply a write twice.
 //!
 //! A write transaction is retried after a lost connection, a serialisation failure or a deadlock.
-//! If the reply to COMMIT is lost, the outcome is unknown, so each write first inserts its ticket
-//! into the table `writes`. The retry inserts the same ticket. That waits for the earlier attempt
-//! and fails if it committed, in which case the earlier result is returned. Tickets commit with
-//! their writes, so this also holds after a failover.
+//! If the reply to COMMIT is lost, the outcome is unknown. Each write therefore first inserts a
+//! unique id, called its ticket, into the table `writes`, and a retry inserts the same ticket. The
+//! retry's insert waits for the earlier attempt, and fails if that attempt committed. In that case,
+//! the earlier result is returned. A ticket is committed together with its write, so this also
+//! works after a failover.
 //!
-//! Connections belong to the [`ServerGeneration`] of one server. It ends for all pools when a
-//! connection finds the server down or read-only, or when a statement is unanswered long after the
-//! server's own timeout. Its connections are then never reused. A timeout of a whole call says
-//! nothing about the server.
+//! Each connection belongs to a [`ServerGeneration`]. The generation ends for all pools when a
+//! connection finds that the server is down or read-only, or when a statement has no reply long
+//! after the server's own timeout. The connections of that generation are never reused. The timeout
+//! of a complete store call does not end the generation, because it does not prove that the server
+//! has failed.
 
 use std::future::Future;
 use std::pin::pin;
@@ -33,11 +35,12 @@ use super::tickets::{Ticket, Tickets};
 use crate::metrics;
 pub use crate::sql::failure::Failure;
 
+/// How long a background job waits for another background job to return its connection.
 const BACKGROUND_WAIT: Duration = Duration::from_millis(100);
 
 pub type Connection = Arc<Lease>;
 
-/// A pool for one kind of work: calls, appends or analytics.
+/// A connection pool for one kind of work: general store calls, chunk appends or analytics.
 pub struct Pool {
     connections: Arc<Connections>,
     pooler: Option<Arc<Pooler>>,
@@ -101,18 +104,18 @@ impl Pool {
         })
     }
 
-    /// The current generation; drops connections of earlier ones.
+    /// Returns the current server generation, and closes the idle connections if it has changed.
     fn generation(&self) -> u64 {
-        let mut known = self.generation.lock();
+        let mut pool_generation = self.generation.lock();
         let current = self.shared.server_generation.current();
-        if *known != current {
-            *known = current;
+        if *pool_generation != current {
+            *pool_generation = current;
             self.connections.clear();
         }
         current
     }
 
-    async fn connect(&self, answer_timeout: Option<Duration>) -> Result<Connection, Failure> {
+    async fn connect(&self, reply_timeout: Option<Duration>) -> Result<Connection, Failure> {
         let background_permit = if background::is_current() {
             Box::pin(self.background_permit()).await
         } else {
@@ -121,7 +124,7 @@ impl Pool {
         let terms = Terms {
             server_generation: self.shared.server_generation.clone(),
             generation: self.generation(),
-            answer_timeout,
+            answer_timeout: reply_timeout,
             pooler: self.pooler.clone(),
             _background_permit: background_permit,
         };
@@ -132,8 +135,9 @@ impl Pool {
         )))
     }
 
-    /// Periodic jobs wake together, and would each keep a connection open. One that takes long
-    /// holds up no other.
+    /// Waits briefly until no other background job is using a connection. Periodic jobs wake up at
+    /// the same time, and would otherwise each open a connection. The wait is bounded, so that a
+    /// slow job does not delay the others.
     async fn background_permit(&self) -> Option<OwnedSemaphorePermit> {
         tokio::time::timeout(
             BACKGROUND_WAIT,
@@ -144,7 +148,7 @@ impl Pool {
         .ok()
     }
 
-    /// Runs statements that may be applied twice, without a ticket or a transaction around them.
+    /// Runs statements that are safe to apply twice, and so need no ticket or transaction.
     pub async fn repeatable<T, Fut>(&self, run: impl Fn(Connection) -> Fut) -> StoreResult<T>
     where
         Fut: Future<Output = Result<T, Failure>>,
@@ -158,7 +162,7 @@ impl Pool {
         Fut: Future<Output = Result<T, Failure>>,
     {
         let mut retries = Retries::new();
-        let trying = async {
+        let retry_loop = async {
             loop {
                 match self.try_read(&run).await {
                     Ok(result) => return Ok(result),
@@ -166,8 +170,9 @@ impl Pool {
                 }
             }
         };
-        let ended = tokio::time::timeout(self.call_timeout, trying).await;
-        ended.unwrap_or_else(|_| Err(retries.over()))
+
+        let outcome = tokio::time::timeout(self.call_timeout, retry_loop).await;
+        outcome.unwrap_or_else(|_| Err(retries.over()))
     }
 
     async fn try_read<T, Fut>(&self, run: &impl Fn(Connection) -> Fut) -> Result<T, Failure>
@@ -176,13 +181,16 @@ impl Pool {
     {
         let connection = self.connect(Some(self.answer_timeout)).await?;
         connection.set_at_rest(false);
+
         let running = pin!(run(connection.clone()));
         let result = if self.pooler.is_some() {
             Box::pin(connection.in_transaction(running)).await
         } else {
             running.await
         };
+
         connection.set_at_rest(!matches!(&result, Err(Failure::Sql(_) | Failure::NoAnswer)));
+
         let Err(failure) = result else { return result };
         connection.note_failure(&failure);
         Box::pin(prepare_retry(&connection, &failure)).await?;
@@ -191,8 +199,8 @@ impl Pool {
 
     /// Runs a transaction with retries, applying it at most once.
     ///
-    /// After an error from `run`, nothing has changed. If the database stays unavailable until the
-    /// timeout, the outcome is unknown.
+    /// If `run` returns an error, nothing has been changed. If the database stays unavailable until
+    /// the timeout, the outcome is unknown.
     pub async fn write<T, Fut>(&self, run: impl Fn(Connection) -> Fut) -> StoreResult<T>
     where
         Fut: Future<Output = Result<T, Failure>>,
@@ -200,8 +208,8 @@ impl Pool {
         self.write_within(None, run).await
     }
 
-    /// Like [`Self::write`]. With a `lock_wait`, it fails with `Locked` as soon as it has waited
-    /// that long for one lock.
+    /// Like [`Self::write`], but fails with `Locked` if any single lock takes longer than
+    /// `lock_wait` to acquire.
     pub async fn write_within<T, Fut>(
         &self,
         lock_wait: Option<Duration>,
@@ -211,18 +219,19 @@ impl Pool {
         Fut: Future<Output = Result<T, Failure>>,
     {
         let ticket = self.shared.tickets.take();
-        let mut in_doubt = None;
+        let mut unconfirmed_result = None;
         let mut retries = Retries::new();
-        let trying = async {
+
+        let retry_loop = async {
             loop {
                 match self
-                    .try_write(&ticket, lock_wait, &mut in_doubt, &run)
+                    .try_write(&ticket, lock_wait, &mut unconfirmed_result, &run)
                     .await
                 {
                     Ok(result) => return Ok(result),
                     Err(failure)
                         if lock_wait.is_some()
-                            && in_doubt.is_none()
+                            && unconfirmed_result.is_none()
                             && failure.is_lock_conflict() =>
                     {
                         metrics::LOCK_TIMEOUTS.inc();
@@ -232,17 +241,18 @@ impl Pool {
                 }
             }
         };
-        let ended = tokio::time::timeout(self.call_timeout, trying).await;
-        ended.unwrap_or_else(|_| Err(retries.over()))
+
+        let outcome = tokio::time::timeout(self.call_timeout, retry_loop).await;
+        outcome.unwrap_or_else(|_| Err(retries.over()))
     }
 
-    /// `in_doubt` holds the result to return if an unacknowledged COMMIT turns out to have
-    /// succeeded.
+    /// Makes one attempt. `unconfirmed_result` carries the result of an attempt whose COMMIT was
+    /// not acknowledged, which is returned if that COMMIT turns out to have succeeded.
     async fn try_write<T, Fut>(
         &self,
         ticket: &Ticket,
         lock_wait: Option<Duration>,
-        in_doubt: &mut Option<T>,
+        unconfirmed_result: &mut Option<T>,
         run: &impl Fn(Connection) -> Fut,
     ) -> Result<T, Failure>
     where
@@ -250,38 +260,44 @@ impl Pool {
     {
         let connection = self.connect(Some(self.answer_timeout)).await?;
         connection.set_at_rest(false);
-        let mut begin = ticket.begin();
-        begin.extend(
-            lock_wait.map(|wait| format!("; SET LOCAL lock_timeout = {}", wait.as_millis().max(1))),
-        );
 
-        let ended = match connection
+        let mut begin = ticket.begin();
+        if let Some(wait) = lock_wait {
+            begin.push_str(&format!(
+                "; SET LOCAL lock_timeout = {}",
+                wait.as_millis().max(1)
+            ));
+        }
+
+        let outcome = match connection
             .begin_with(&begin, pin!(run(connection.clone())))
             .await
         {
             Ok(Ok(result)) => {
-                *in_doubt = Some(result);
+                *unconfirmed_result = Some(result);
                 let committed = connection.commit().await;
-                // The server has refused a deferred statement, so it is certain that nothing was
-                // committed.
-                in_doubt.take_if(|_| committed.as_ref().is_err_and(Failure::is_lock_conflict));
+                if committed.as_ref().is_err_and(Failure::is_lock_conflict) {
+                    // The server rejected a deferred statement, so nothing was committed.
+                    *unconfirmed_result = None;
+                }
                 committed
             }
-            Err(failure) if failure.is_unique_violation() && in_doubt.is_some() => {
+            Err(failure) if failure.is_unique_violation() && unconfirmed_result.is_some() => {
+                // The ticket already exists, so the earlier attempt did commit.
                 self.undo(&connection, &failure).await;
-                return in_doubt.take().ok_or(failure);
+                return unconfirmed_result.take().ok_or(failure);
             }
             Err(failure) | Ok(Err(failure)) => Err(failure),
         };
 
-        if let Err(failure) = ended {
+        if let Err(failure) = outcome {
             self.undo(&connection, &failure).await;
             Box::pin(prepare_retry(&connection, &failure)).await?;
             return Err(failure);
         }
 
         connection.set_at_rest(true);
-        in_doubt.take().ok_or_else(|| {
+        unconfirmed_result.take().ok_or_else(|| {
             StoreError::Unavailable("internal error: the result of a database call was lost".into())
                 .into()
         })

@@ -1,9 +1,9 @@
-//! Statements behind a pooler in transaction mode, where each transaction may get another server
-//! connection.
+//! Runs statements through a transaction-mode connection pooler, such as PgBouncer, which may give
+//! each transaction a different server connection.
 //!
-//! Nothing may outlive a transaction there. So every call is one, it begins with its settings, and
-//! its statements are unnamed. That works with any version of PgBouncer, but has the server plan
-//! each statement anew.
+//! Session state does not outlive a transaction there. Every store call therefore runs in a
+//! transaction that first applies the session settings, and uses only unnamed statements. This
+//! works with any version of PgBouncer, but the server has to plan each statement every time.
 
 use std::sync::Arc;
 
@@ -13,7 +13,7 @@ use tokio_postgres::{Client, Error, Row, Statement};
 
 use super::parameters::Parameter;
 
-/// More than the store has statements.
+/// The capacity of the cache of parameter types. It exceeds the number of statements in the store.
 const STATEMENTS_MAX: usize = 4_096;
 
 pub(super) struct Pooler {
@@ -29,7 +29,8 @@ impl Pooler {
         }
     }
 
-    /// Adds the settings to statements that begin a transaction.
+    /// Inserts the session settings after BEGIN. Returns `None` if `statements` does not start with
+    /// BEGIN.
     pub fn with_settings(&self, statements: &str) -> Option<String> {
         let rest = statements.strip_prefix("BEGIN")?;
         Some(format!(
@@ -38,8 +39,8 @@ impl Pooler {
         ))
     }
 
-    /// A statement's parameter types. The server is asked once, with a statement that is closed in
-    /// the same transaction.
+    /// Returns the types of a statement's parameters. On a cache miss, this prepares a temporary
+    /// statement, which is closed within the same transaction.
     pub async fn types(&self, client: &Client, sql: &str) -> Result<Arc<[Type]>, Error> {
         if let Some(types) = self.types.get(sql) {
             return Ok(types);
@@ -50,7 +51,7 @@ impl Pooler {
     }
 }
 
-/// A statement that one request can run.
+/// A statement that can be run with a single request to the server.
 pub(super) enum Prepared {
     Named(Statement),
     Unnamed(String, Arc<[Type]>),

@@ -1,8 +1,8 @@
-//! What a node finds out before it opens its pools: whether a pooler is in the way, which schema is
-//! its own, and how many connections it may have.
+//! Inspects the database server before a node opens its connection pools. The probe detects a
+//! connection pooler, chooses the schema and reads the connection limit.
 //!
-//! The probe prepares no statement and changes no setting, since behind a pooler both would reach
-//! other clients.
+//! The probe does not prepare statements or change settings, because behind a pooler both would
+//! affect other clients.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -16,15 +16,16 @@ use super::servers::Servers;
 use super::session::quoted;
 use crate::sql::failure::Failure;
 
-/// A pooler in session mode with no free connection lets the second one wait.
+/// The timeout for steps that involve the probe's second connection. A session-mode pooler that has
+/// no free connection would make that connection wait indefinitely.
 const SECOND_WITHIN: Duration = Duration::from_secs(2);
 
 pub struct Probed {
-    /// `None` keeps the search path as it is.
+    /// The schema to use. `None` leaves the search path unchanged.
     pub schema: Option<String>,
-    /// The lowest of the role's, the database's and the server's limit.
+    /// The lowest of the connection limits of the role, the database and the server.
     pub connections_max: usize,
-    /// Whether a pooler in transaction mode is in between.
+    /// Whether connections go through a transaction-mode pooler.
     pub is_pooled: bool,
 }
 
@@ -32,7 +33,7 @@ pub struct Probed {
 /// may be starting too.
 pub async fn probe(target: &Target, timeout: Duration) -> Result<Probed, StoreError> {
     let mut retries = Retries::new();
-    let trying = async {
+    let retry_loop = async {
         loop {
             match try_probe(target).await {
                 Ok(probed) => return Ok(probed),
@@ -43,11 +44,11 @@ pub async fn probe(target: &Target, timeout: Duration) -> Result<Probed, StoreEr
     };
 
     if timeout.is_zero() {
-        return trying.await;
+        return retry_loop.await;
     }
 
-    let ended = tokio::time::timeout(timeout, trying).await;
-    ended.unwrap_or_else(|_| Err(retries.over()))
+    let outcome = tokio::time::timeout(timeout, retry_loop).await;
+    outcome.unwrap_or_else(|_| Err(retries.over()))
 }
 
 async fn try_probe(target: &Target) -> Result<Probed, Failure> {
@@ -75,7 +76,7 @@ async fn try_probe(target: &Target) -> Result<Probed, Failure> {
     })
 }
 
-/// The first row as text, in which NULL is empty.
+/// Returns the first row of a query as text. NULL becomes an empty string.
 async fn row<const N: usize>(client: &Client, query: &str) -> Result<[String; N], Failure> {
     let messages = client.simple_query(query).await?;
     let row = messages.iter().find_map(|message| {
@@ -86,19 +87,20 @@ async fn row<const N: usize>(client: &Client, query: &str) -> Result<[String; N]
         }
     });
 
-    Ok(std::array::from_fn(|at| {
-        row.and_then(|row| row.try_get(at).ok()?)
+    Ok(std::array::from_fn(|index| {
+        row.and_then(|row| row.try_get(index).ok()?)
             .unwrap_or_default()
             .to_owned()
     }))
 }
 
-/// Whether the two connections fail to have one server process each.
+/// Detects a transaction-mode pooler. Without one, each connection always has its own server
+/// process.
 async fn share_sessions(first: &Client, second: &Client) -> Result<bool, Failure> {
     let mut processes = [BTreeSet::new(), BTreeSet::new()];
     for client in [0, 0, 1, 1, 0, 1] {
-        let asked = row::<1>([first, second][client], "SELECT pg_backend_pid()");
-        let Ok(process) = tokio::time::timeout(SECOND_WITHIN, asked).await else {
+        let pid_query = row::<1>([first, second][client], "SELECT pg_backend_pid()");
+        let Ok(process) = tokio::time::timeout(SECOND_WITHIN, pid_query).await else {
             return Ok(false);
         };
         processes[client].insert(process?);
@@ -106,15 +108,15 @@ async fn share_sessions(first: &Client, second: &Client) -> Result<bool, Failure
     Ok(processes.iter().any(|seen| seen.len() > 1) || processes[0] == processes[1])
 }
 
-/// The first schema of the search path. PostgreSQL would go on to later ones, where another
-/// installation's tables may be.
+/// Chooses the first schema of the search path as the only schema to use. PostgreSQL would
+/// otherwise also search the later schemas, which may contain another installation's tables.
 async fn own_schema(client: &Client) -> Result<Option<String>, Failure> {
     let query = "SELECT current_setting('search_path'), (SELECT nspname FROM pg_namespace WHERE nspname = current_user),
             n.nspname, pg_has_role(c.relowner, 'USAGE')
         FROM (SELECT to_regclass('muster_schema') AS id) found
         LEFT JOIN pg_class c ON c.oid = found.id LEFT JOIN pg_namespace n ON n.oid = c.relnamespace";
-    let [path, of_user, with_tables, is_owner] = row(client, query).await?;
-    let names = path.split(',').map(str::trim).map(|name| {
+    let [search_path, user_schema, tables_schema, is_owner] = row(client, query).await?;
+    let names = search_path.split(',').map(str::trim).map(|name| {
         match name
             .strip_prefix('"')
             .and_then(|name| name.strip_suffix('"'))
@@ -126,12 +128,12 @@ async fn own_schema(client: &Client) -> Result<Option<String>, Failure> {
 
     let mut names = names.map(|name| {
         if name == "$user" {
-            (of_user.clone(), true)
+            (user_schema.clone(), true)
         } else {
             (name, false)
         }
     });
-    let Some((first, is_of_user)) =
+    let Some((first_schema, is_user_schema)) =
         names.find(|(name, _)| !name.is_empty() && !name.starts_with("pg_"))
     else {
         return Err(StoreError::Unavailable(
@@ -142,21 +144,22 @@ async fn own_schema(client: &Client) -> Result<Option<String>, Failure> {
         .into());
     };
 
-    if with_tables.is_empty() || with_tables == first {
-        return Ok(Some(first));
+    if tables_schema.is_empty() || tables_schema == first_schema {
+        return Ok(Some(first_schema));
     }
 
-    // The role made its tables before it had a schema of its name, and may have made more since.
-    if is_of_user && is_owner == "t" {
+    // The role created its tables before a schema with the role's name existed. It may have created
+    // more tables in that schema since, so both schemas must stay on the search path.
+    if is_user_schema && is_owner == "t" {
         return Ok(None);
     }
 
-    let first = quoted(&first);
-    let with_tables = quoted(&with_tables);
+    let first_schema = quoted(&first_schema);
+    let tables_schema = quoted(&tables_schema);
     let problem = format!(
-        "cannot tell which schema to use. The default schema is {first}, but Muster's tables are in \
-         {with_tables}. If those tables belong to another installation, set `store.schema` to {first}. \
-         Otherwise, set it to {with_tables}"
+        "cannot tell which schema to use. The default schema is {first_schema}, but Muster's tables are in \
+         {tables_schema}. If those tables belong to another installation, set `store.schema` to {first_schema}. \
+         Otherwise, set it to {tables_schema}"
     );
     Err(StoreError::Unavailable(problem).into())
 }

@@ -1,4 +1,4 @@
-//! When a failed call is tried again.
+//! Decides whether and when a failed store call is retried.
 
 use std::time::Duration;
 
@@ -16,8 +16,8 @@ const BACKOFF: Backoff = Backoff {
 /// Maximum attempts per call. The call timeout also applies.
 const TRIES_MAX: u32 = 100;
 
-/// Commits each statement that a failure asks for by itself. One that times out is skipped, since
-/// the next attempt asks for it again.
+/// Runs the repair statements of a [`Failure::RetryAfter`], each in its own transaction. A
+/// statement that times out is skipped, because the next attempt will request it again.
 pub(super) async fn prepare_retry(connection: &Lease, failure: &Failure) -> Result<(), Failure> {
     let Failure::RetryAfter(statements) = failure else {
         return Ok(());
@@ -32,7 +32,7 @@ pub(super) async fn prepare_retry(connection: &Lease, failure: &Failure) -> Resu
             Err(Failure::Sql(error)) if error.code() == Some(&SqlState::QUERY_CANCELED) => {
                 connection.batch("ROLLBACK").await?;
             }
-            committed => committed?,
+            result => result?,
         }
     }
 
@@ -55,20 +55,21 @@ impl Retries {
         }
     }
 
-    /// Backs off after a transient failure. Returns the error if it is permanent or no attempts are
-    /// left.
+    /// Waits for the backoff delay after a transient failure. Returns the error instead if it is
+    /// permanent or no attempts are left.
     pub async fn after(&mut self, failure: Failure) -> StoreResult<()> {
         self.tries += 1;
         if !failure.is_transient() || self.tries >= TRIES_MAX {
             return Err(failure.into());
         }
+
         tracing::debug!(?failure, tries = self.tries, "retrying a store call");
         self.last = Some(failure.into());
         tokio::time::sleep(Duration::from_millis(BACKOFF.delay_ms(self.tries - 1))).await;
         Ok(())
     }
 
-    /// The error to return on timeout.
+    /// Returns the error to report when the call times out.
     pub fn over(self) -> StoreError {
         self.last
             .unwrap_or_else(|| StoreError::Unavailable("no answer in time".into()))

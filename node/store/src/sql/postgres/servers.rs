@@ -1,12 +1,14 @@
-//! Finds the writable server among the URL's hosts and their addresses. Names are resolved for
-//! every connection, since they may move.
+//! Finds the writable server among the hosts in the database URL. Host names are resolved for every
+//! connection, because their addresses may change after a failover.
 //!
-//! Candidates are tried concurrently, half a second apart and the last primary first, so a machine
-//! that accepts connections and hangs cannot use up the others' time.
+//! Connection attempts start half a second apart and run concurrently, beginning with the last
+//! known primary. A server that accepts connections and then hangs therefore cannot use up the
+//! connect timeout.
 //!
-//! Pooled connections are not probed before use, which would cost every call a round trip. Instead,
-//! one failure that shows the server gone, hung or read-only retires its connections in all pools:
-//! idle ones at once, borrowed ones on return.
+//! Pooled connections are not checked before use, because that would add a round trip to every
+//! call. Instead, when one connection finds that the server is down, hung or read-only, all pools
+//! close their connections to that server. Idle connections are closed at once, and borrowed ones
+//! when they are returned.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -62,59 +64,60 @@ impl Servers {
             config.password(password);
         }
 
-        let mut places = places(&config).await;
+        let mut candidates = places(&config).await;
         let last = self.last.lock().clone();
-        places.sort_by_key(|place| last.as_ref() != Some(place));
-        let mut places = places.into_iter();
-        let mut asked = FuturesUnordered::new();
-        let mut refusal = None;
+        candidates.sort_by_key(|candidate| last.as_ref() != Some(candidate));
+        let mut candidates = candidates.into_iter();
+
+        let mut attempts = FuturesUnordered::new();
+        let mut best_error = None;
         loop {
-            match places.next() {
-                Some(place) => asked.push(self.ask(&config, place)),
-                None if asked.is_empty() => break,
+            match candidates.next() {
+                Some(candidate) => attempts.push(self.ask(&config, candidate)),
+                None if attempts.is_empty() => break,
                 None => {}
             }
 
             tokio::select! {
-                Some((place, connected)) = asked.next() => match connected {
+                Some((candidate, connected)) = attempts.next() => match connected {
                     Ok(connected) => {
-                        *self.last.lock() = Some(place);
+                        *self.last.lock() = Some(candidate);
                         return Ok(connected);
                     }
-                    Err(error) => refusal = Some(more_telling(refusal, error)),
+                    Err(error) => best_error = Some(more_telling(best_error, error)),
                 },
-                () = tokio::time::sleep(NEXT_AFTER), if places.len() > 0 => {}
+                () = tokio::time::sleep(NEXT_AFTER), if candidates.len() > 0 => {}
             }
         }
 
-        match refusal {
+        match best_error {
             Some(error) => Err(error),
             None => {
-                self.ask(
-                    &config,
-                    Place {
-                        host: None,
-                        address: None,
-                        port: None,
-                    },
-                )
-                .await
-                .1
+                // There were no candidates. Connecting without a host makes the driver report that.
+                let no_host = Place {
+                    host: None,
+                    address: None,
+                    port: None,
+                };
+                let (_, connected) = self.ask(&config, no_host).await;
+                connected
             }
         }
     }
 
-    async fn ask(&self, config: &Config, place: Place) -> (Place, Connected) {
-        let connected = at(config, &place).connect(self.secrets.tls.current()).await;
+    async fn ask(&self, config: &Config, candidate: Place) -> (Place, Connected) {
+        let connected = at(config, &candidate)
+            .connect(self.secrets.tls.current())
+            .await;
         let connected = connected.map(|(client, connection)| {
-            let carrying = runtime::spawn(async move {
+            let connection_task = runtime::spawn(async move {
                 if let Err(error) = connection.await {
                     tracing::warn!(%error, "a connection to the database has ended");
                 }
             });
-            (client, carrying)
+            (client, connection_task)
         });
-        (place, connected)
+        (candidate, connected)
     }
 }
 
@@ -125,42 +128,44 @@ impl Connect for Servers {
 }
 
 /// Prefers an error from a server over a connection error, which is less informative.
-fn more_telling(before: Option<Error>, error: Error) -> Error {
-    match before {
-        Some(before) if before.as_db_error().is_some() && error.as_db_error().is_none() => before,
+fn more_telling(previous: Option<Error>, error: Error) -> Error {
+    match previous {
+        Some(previous) if previous.as_db_error().is_some() && error.as_db_error().is_none() => {
+            previous
+        }
         _ => error,
     }
 }
 
-/// All candidate servers, in URL order.
+/// Returns all candidate servers, in the order of the URL.
 async fn places(config: &Config) -> Vec<Place> {
     let hosts = config.get_hosts();
     let addresses = config.get_hostaddrs();
     let ports = config.get_ports();
-    let mut places = Vec::new();
+    let mut candidates = Vec::new();
     for index in 0..hosts.len().max(addresses.len()) {
         let host = hosts.get(index).cloned();
         let address = addresses.get(index).copied();
         let port = ports.get(index).or(ports.first()).copied();
-        let found = match (&host, address) {
+        let resolved = match (&host, address) {
             (Some(Host::Tcp(name)), None) => lookup_host((name.as_str(), 0)).await.ok(),
             _ => None,
         };
-        let found: Vec<IpAddr> = found
+        let resolved: Vec<IpAddr> = resolved
             .into_iter()
             .flatten()
-            .map(|found| found.ip())
+            .map(|resolved| resolved.ip())
             .collect();
 
-        if found.is_empty() {
-            // If the name did not resolve, the connection attempt reports that.
-            places.push(Place {
+        if resolved.is_empty() {
+            // If the name did not resolve, the connection attempt will report the error.
+            candidates.push(Place {
                 host,
                 address,
                 port,
             });
         } else {
-            places.extend(found.into_iter().map(|ip| Place {
+            candidates.extend(resolved.into_iter().map(|ip| Place {
                 host: host.clone(),
                 address: Some(ip),
                 port,
@@ -168,59 +173,61 @@ async fn places(config: &Config) -> Vec<Place> {
         }
     }
 
-    places
+    candidates
 }
 
-/// A copy of the settings restricted to one candidate.
-fn at(config: &Config, place: &Place) -> Config {
-    let mut one = Config::new();
-    match &place.host {
-        Some(Host::Tcp(name)) => drop(one.host(name)),
-        Some(Host::Unix(path)) => drop(one.host_path(path)),
+/// Returns a copy of `config` that has only one candidate as its host.
+fn at(config: &Config, candidate: &Place) -> Config {
+    let mut restricted = Config::new();
+    match &candidate.host {
+        Some(Host::Tcp(name)) => drop(restricted.host(name)),
+        Some(Host::Unix(path)) => drop(restricted.host_path(path)),
         None => {}
     }
 
-    if let Some(address) = place.address {
-        one.hostaddr(address);
+    if let Some(address) = candidate.address {
+        restricted.hostaddr(address);
     }
-    if let Some(port) = place.port {
-        one.port(port);
+    if let Some(port) = candidate.port {
+        restricted.port(port);
     }
     if let Some(user) = config.get_user() {
-        one.user(user);
+        restricted.user(user);
     }
     if let Some(password) = config.get_password() {
-        one.password(password);
+        restricted.password(password);
     }
 
     if let Some(database) = config.get_dbname() {
-        one.dbname(database);
+        restricted.dbname(database);
     }
     if let Some(options) = config.get_options() {
-        one.options(options);
+        restricted.options(options);
     }
     if let Some(name) = config.get_application_name() {
-        one.application_name(name);
+        restricted.application_name(name);
     }
     if let Some(timeout) = config.get_connect_timeout() {
-        one.connect_timeout(*timeout);
+        restricted.connect_timeout(*timeout);
     }
 
     if let Some(timeout) = config.get_tcp_user_timeout() {
-        one.tcp_user_timeout(*timeout);
+        restricted.tcp_user_timeout(*timeout);
     }
     if let Some(interval) = config.get_keepalives_interval() {
-        one.keepalives_interval(interval);
+        restricted.keepalives_interval(interval);
     }
     if let Some(retries) = config.get_keepalives_retries() {
-        one.keepalives_retries(retries);
+        restricted.keepalives_retries(retries);
     }
 
     // As in libpq, `sslmode` does not apply to a Unix socket.
-    let is_local = matches!(place.host, Some(Host::Unix(_))) && place.address.is_none();
-    one.keepalives(config.get_keepalives())
+    let is_unix_socket =
+        matches!(candidate.host, Some(Host::Unix(_))) && candidate.address.is_none();
+    restricted
+        .keepalives(config.get_keepalives())
         .keepalives_idle(config.get_keepalives_idle())
-        .ssl_mode(if is_local {
+        .ssl_mode(if is_unix_socket {
             SslMode::Disable
         } else {
             config.get_ssl_mode()
@@ -228,7 +235,7 @@ fn at(config: &Config, place: &Place) -> Config {
         .ssl_negotiation(config.get_ssl_negotiation())
         .channel_binding(config.get_channel_binding())
         .target_session_attrs(config.get_target_session_attrs());
-    one
+    restricted
 }
 
 #[cfg(test)]

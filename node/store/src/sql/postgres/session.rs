@@ -9,10 +9,11 @@ use super::connect::Target;
 /// How a pool's statements are planned.
 #[derive(Clone, Copy, Debug)]
 pub enum Plans {
+    /// PostgreSQL's default planning, which relies on table statistics.
     ByStatistics,
-    /// Once, and over an index. For statements that find rows by keys or their ranges: a plan that
-    /// reads the whole table is right while that is empty, and would be kept while it grows by
-    /// thousands of rows a second.
+    /// Each statement is planned once, and always uses an index. This suits statements that look up
+    /// keys or key ranges. Otherwise, the planner would choose a full scan while a table is empty,
+    /// and would reuse that plan while the table grows by thousands of rows a second.
     ByKey,
 }
 
@@ -26,22 +27,23 @@ pub const BY_KEY_SETTINGS: [(&str, &str); 6] = [
     ("plan_cache_mode", "force_generic_plan"),
 ];
 
-/// The reply timeout of a statement: the server's timeout plus up to 50% for a busy machine, as far
-/// as the call timeout allows.
+/// Returns how long to wait for the reply to a statement. This is the server's statement timeout
+/// plus up to 50% for a busy machine, and it stays within the call timeout.
 pub(super) fn answer_timeout(limits: &Limits) -> Duration {
     let statement_ms = limits.store_statement_timeout_ms;
     let call_ms = limits.store_call_timeout_ms;
     Duration::from_millis(statement_ms + statement_ms.min(call_ms.saturating_sub(statement_ms)) / 2)
 }
 
-/// A name as SQL text.
+/// Quotes an SQL identifier.
 #[must_use]
 pub fn quoted(name: &str) -> String {
     format!("\"{}\"", name.replace('"', "\"\""))
 }
 
-/// Settings for each new connection, or behind a pooler for each transaction. Commits are made
-/// durable whatever the server's default; its setting for standbys is kept.
+/// Returns the SQL that configures each new connection, or each transaction if a pooler is used. It
+/// makes commits durable even if the server defaults to `synchronous_commit = off`. Other values of
+/// that setting, which concern standbys, are left unchanged.
 pub(super) fn session_settings(limits: &Limits, plans: Plans, target: &Target) -> String {
     let is_local = target.is_pooled;
     let set = if is_local { "SET LOCAL" } else { "SET" };
@@ -58,15 +60,15 @@ pub(super) fn session_settings(limits: &Limits, plans: Plans, target: &Target) -
             let by_key = BY_KEY_SETTINGS
                 .map(|(name, value)| format!("{set} {name} = {value}; "))
                 .concat();
-            // Citus needs a statement's values to find its shard.
+            // Citus needs the parameter values to choose a shard, so it cannot use generic plans.
             format!(
                 "{by_key}SELECT set_config('plan_cache_mode', 'auto', {is_local}) FROM pg_extension WHERE extname = 'citus'; "
             )
         }
     };
 
-    // PostgreSQL overestimates recursive queries, and would compile one for half a second to run it
-    // for a few milliseconds.
+    // JIT is off because PostgreSQL overestimates the cost of recursive queries. It would spend
+    // half a second compiling a query that runs for a few milliseconds.
     format!(
         "{path}{plans}{set} jit = off; {set} statement_timeout = {statement_ms}; {set} lock_timeout = {statement_ms}; \
          {set} idle_in_transaction_session_timeout = {statement_ms}; \

@@ -1,10 +1,10 @@
-//! Tickets number a process's writes, so that a retry can tell whether an unanswered COMMIT took
-//! effect.
+//! Gives each write transaction a unique id, called a ticket, so that a retry can find out whether
+//! an unacknowledged COMMIT took effect. A ticket consists of the process's writer id and a
+//! sequence number, and is inserted into the table `writes`.
 //!
-//! `pg_xact_status` cannot: a transaction id that was not yet on disk is reused after a crash, and
-//! a promoted standby may not know it. A ticket is a row in the same transaction, so it fails over
-//! with the write. The process's own number has random bits, because an asynchronous standby may
-//! have missed the last one issued.
+//! `pg_xact_status` cannot answer that question. A transaction id that was not yet on disk is
+//! reused after a crash, and a promoted standby may not know the id. A ticket is a row in the same
+//! transaction, so it survives a failover exactly if the write does.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -14,11 +14,12 @@ use parking_lot::Mutex;
 
 use crate::sql::pages::whole;
 
-/// A number that rises. It is partly random, because a promoted standby may have missed the
-/// sequence's last value.
+/// An SQL expression that generates an increasing id. The low bits are random, because a promoted
+/// standby may have missed the sequence's last value and would issue it again.
 pub const NEXT_ID: &str = "nextval('writers') << 20 | floor(random() * 1048576)::bigint";
 
-/// A writer's id begins with the newest format that it knows; with zeros before format 38.
+/// Returns the lowest writer id of a process whose newest supported store format is `format`. The
+/// format is encoded in the high bits of the id. Releases before format 38 left those bits zero.
 #[must_use]
 pub const fn first_writer_of(format: usize) -> u64 {
     (format as u64) << 54
@@ -27,7 +28,7 @@ pub const fn first_writer_of(format: usize) -> u64 {
 /// Issues the ticket numbers of this process.
 #[derive(Debug)]
 pub struct Tickets {
-    /// This process's writer id from the database; 0 until assigned.
+    /// The writer id that the database assigned to this process, or 0 if there is none yet.
     writer: AtomicI64,
     numbers: Mutex<Numbers>,
 }
@@ -52,12 +53,12 @@ impl Tickets {
         })
     }
 
-    /// Sets the writer id.
     pub fn begin_life(&self, writer: u64) {
         self.writer.store(whole(writer), Ordering::Relaxed);
     }
 
-    /// The writer id, and the number below which all tickets are settled.
+    /// Returns the writer id, and the lowest ticket number that may still be retried. Rows with
+    /// lower numbers can be deleted.
     #[must_use]
     pub fn settled(&self) -> (i64, i64) {
         let numbers = self.numbers.lock();
@@ -79,7 +80,7 @@ impl Tickets {
     }
 }
 
-/// A write's ticket, held for as long as the write may be retried.
+/// The ticket of one write. It must stay alive for as long as the write may be retried.
 #[derive(Debug)]
 pub struct Ticket {
     tickets: Arc<Tickets>,
@@ -87,7 +88,7 @@ pub struct Ticket {
 }
 
 impl Ticket {
-    /// The SQL that begins the transaction and records the ticket.
+    /// Returns the SQL that begins the transaction and inserts the ticket.
     #[must_use]
     pub fn begin(&self) -> String {
         let writer = self.tickets.writer.load(Ordering::Relaxed);

@@ -1,4 +1,4 @@
-//! TLS to PostgreSQL, with libpq's levels of verification.
+//! Configures TLS for PostgreSQL connections, with the same verification levels as libpq.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -23,10 +23,10 @@ use x509_cert::der::{Decode, Encode};
 use x509_cert::ext::pkix::SubjectAltName;
 use x509_cert::ext::pkix::name::GeneralName;
 
-/// What the server's certificate is checked for.
+/// Which properties of the server's certificate are verified.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum Verify {
-    /// Nothing, unless there are `roots`; then its chain.
+    /// The chain is verified if `roots` is set. Otherwise, any certificate is accepted.
     #[default]
     Optional,
     Chain,
@@ -36,16 +36,17 @@ pub(super) enum Verify {
 #[derive(Debug, Default)]
 pub(super) struct Tls {
     pub verify: Verify,
-    /// The setting that names the trusted certificates, and their file. Without it, the system's
-    /// are trusted.
+    /// The name of the setting that specifies the trusted certificates, and the path of their file.
+    /// The default is the system's certificates.
     pub roots: Option<(&'static str, PathBuf)>,
+    /// The file with the certificate revocation lists.
     pub revoked: Option<PathBuf>,
     pub certificate: Option<PathBuf>,
     pub key: Option<PathBuf>,
     pub is_without_1_2: bool,
     pub is_without_1_3: bool,
     pub is_without_sni: bool,
-    /// Whether the handshake comes first, without PostgreSQL's own request for it.
+    /// Whether the TLS handshake starts immediately, without PostgreSQL's `SSLRequest` message.
     pub is_direct: bool,
 }
 
@@ -89,7 +90,7 @@ impl Tls {
             )
         })?;
 
-        // Avoids `with_client_auth_cert`, which cannot read a certificate of X.509 version 1.
+        // `with_client_auth_cert` is not used, because it cannot read X.509 version 1 certificates.
         let key = tls::provider()
             .key_provider
             .load_private_key(key)
@@ -151,7 +152,7 @@ impl Tls {
 #[derive(Debug)]
 struct Verifier {
     provider: Arc<CryptoProvider>,
-    /// `None` accepts any certificate.
+    /// Verifies the certificate chain. `None` accepts any certificate.
     chain: Option<Arc<WebPkiServerVerifier>>,
     trusted: Vec<CertificateDer<'static>>,
     checks_name: bool,
@@ -161,7 +162,7 @@ fn parsed(certificate: &CertificateDer<'_>) -> Result<Certificate, Error> {
     Certificate::from_der(certificate).map_err(|_| CertificateError::BadEncoding.into())
 }
 
-/// Read here, because rustls reads only certificates of X.509 version 3.
+/// Extracts a certificate's public key. Rustls would accept only X.509 version 3 certificates.
 fn public_key(certificate: &CertificateDer<'_>) -> Result<SubjectPublicKeyInfoDer<'static>, Error> {
     let key = parsed(certificate)?
         .tbs_certificate
@@ -171,7 +172,8 @@ fn public_key(certificate: &CertificateDer<'_>) -> Result<SubjectPublicKeyInfoDe
         .map_err(|_| CertificateError::BadEncoding.into())
 }
 
-/// As in libpq, the common name counts if the certificate has no alternative names.
+/// Returns whether the certificate is valid for `host`. As in libpq, the common name is used if the
+/// certificate has no alternative names.
 fn has_name(certificate: &Certificate, host: &ServerName<'_>) -> bool {
     let host = host.to_str();
     let is_host = |name: &str| {
@@ -180,7 +182,7 @@ fn has_name(certificate: &Certificate, host: &ServerName<'_>) -> bool {
             || name
                 .strip_prefix("*.")
                 .zip(parent())
-                .is_some_and(|(a, b)| a.eq_ignore_ascii_case(b))
+                .is_some_and(|(suffix, parent_domain)| suffix.eq_ignore_ascii_case(parent_domain))
     };
 
     match certificate.tbs_certificate.get::<SubjectAltName>() {
@@ -229,26 +231,27 @@ impl ServerCertVerifier for Verifier {
         };
 
         let certificate = parsed(end_entity)?;
-        // The name is checked last, so this error vouches for the chain.
-        let is_of_name = matches!(
+        // Rustls checks the name last, so a name error means that the chain is valid.
+        let is_name_error = matches!(
             error,
             Error::InvalidCertificate(
                 CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. }
             )
         );
 
-        // PostgreSQL's manual makes a self-signed certificate that is its own authority, which
-        // rustls rejects.
+        // PostgreSQL's manual shows how to create a self-signed certificate that is also its own
+        // CA. Rustls rejects such a certificate, so it is checked here.
         let validity = certificate.tbs_certificate.validity;
-        let valid = validity.not_before.to_unix_duration().as_secs()
+        let validity_period = validity.not_before.to_unix_duration().as_secs()
             ..=validity.not_after.to_unix_duration().as_secs();
-        let is_trusted = self.trusted.contains(end_entity) && valid.contains(&now.as_secs());
-        match (
-            is_of_name || is_trusted,
-            !self.checks_name || has_name(&certificate, host),
-        ) {
+        let is_trusted =
+            self.trusted.contains(end_entity) && validity_period.contains(&now.as_secs());
+
+        let is_chain_valid = is_name_error || is_trusted;
+        let is_name_valid = !self.checks_name || has_name(&certificate, host);
+        match (is_chain_valid, is_name_valid) {
             (true, true) => Ok(ServerCertVerified::assertion()),
-            (true, false) if !is_of_name => Err(CertificateError::NotValidForName.into()),
+            (true, false) if !is_name_error => Err(CertificateError::NotValidForName.into()),
             _ => Err(error),
         }
     }

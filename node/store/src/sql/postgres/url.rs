@@ -1,7 +1,8 @@
-//! Reads a connection URL as `psql` does. The driver knows only some of libpq's parameters; this
-//! handles the others.
+//! Parses a connection URL as `psql` does. The driver supports only some of libpq's parameters, and
+//! this module handles the others.
 //!
-//! No message includes a parameter's value or the URL, which may hold a password.
+//! Error messages never include the URL or a parameter's value, because either may contain a
+//! password.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -12,8 +13,8 @@ use tokio_postgres::config::{Host, SslMode, SslNegotiation, TargetSessionAttrs};
 
 use super::tls::{Tls, Verify};
 
-/// Parameters that change nothing here: text is always UTF-8, and there is no GSSAPI and no
-/// compression.
+/// Parameters that are accepted but ignored. Text is always UTF-8, and GSSAPI and compression are
+/// not supported.
 const WITHOUT_EFFECT: [&str; 9] = [
     "client_encoding",
     "fallback_application_name",
@@ -26,25 +27,28 @@ const WITHOUT_EFFECT: [&str; 9] = [
     "sslcompression",
 ];
 
-/// Where PostgreSQL's packages put its socket, for a URL without a host.
+/// The usual folders of PostgreSQL's Unix socket. They are tried if the URL has no host.
 const SOCKET_FOLDERS: [&str; 2] = ["/var/run/postgresql", "/tmp"];
 
 pub(super) fn read(url: &str) -> Result<(Config, Tls), String> {
     let (base, query) = split(url);
-    let mut read = Read::default();
+    let mut parser = Read::default();
     for pair in query.split('&').filter(|pair| !pair.is_empty()) {
         let (name, value) = pair
             .split_once('=')
             .ok_or("each parameter must have the form NAME=VALUE")?;
         let value = percent_decode_str(value).decode_utf8_lossy();
         if !value.is_empty() {
-            read.parameter(name, &value)?;
+            parser.parameter(name, &value)?;
         }
     }
 
-    let base = read.with_servers(base)?;
+    let base = parser.with_servers(base)?;
     // A node cannot run on a standby, so it connects to the primary unless the URL says `any`.
-    let url = format!("{base}?target_session_attrs=read-write{}", read.for_driver);
+    let url = format!(
+        "{base}?target_session_attrs=read-write{}",
+        parser.for_driver
+    );
     let mut config: Config = url.parse().map_err(
         |_| "must be postgres://USER:PASSWORD@HOST:PORT/DATABASE, with special characters percent-encoded",
     )?;
@@ -57,39 +61,42 @@ pub(super) fn read(url: &str) -> Result<(Config, Tls), String> {
     }
 
     if config.get_hosts().is_empty() && config.get_hostaddrs().is_empty() {
-        SOCKET_FOLDERS
-            .into_iter()
-            .for_each(|folder| _ = config.host_path(folder));
+        for folder in SOCKET_FOLDERS {
+            config.host_path(folder);
+        }
     }
 
-    // The driver starts TLS only with a host's name.
+    // The driver needs a host name to start TLS.
     if config.get_hosts().is_empty() {
         for address in config.get_hostaddrs().to_vec() {
             config.host(address.to_string());
         }
     }
 
-    // The driver has read libpq's milliseconds as seconds.
+    // Libpq defines this parameter in milliseconds, but the driver has parsed it as seconds.
     if let Some(timeout) = config.get_tcp_user_timeout().copied() {
         config.tcp_user_timeout(Duration::from_millis(timeout.as_secs()));
     }
 
-    config.ssl_mode(read.mode.unwrap_or(SslMode::Prefer));
-    read.tls.is_direct = config.get_ssl_negotiation() == SslNegotiation::Direct;
-    read.tls
-        .certificate
-        .take_if(|_| read.is_without_certificate);
-    if let Some(file) = read.passfile.filter(|_| config.get_password().is_none()) {
+    config.ssl_mode(parser.mode.unwrap_or(SslMode::Prefer));
+    parser.tls.is_direct = config.get_ssl_negotiation() == SslNegotiation::Direct;
+    if parser.is_without_certificate {
+        parser.tls.certificate = None;
+    }
+
+    if config.get_password().is_none()
+        && let Some(file) = parser.passfile
+    {
         let lines = std::fs::read_to_string(&file).map_err(|error| format!("passfile: {error}"))?;
         if let Some(password) = password_in(&lines, &config) {
             config.password(password);
         }
     }
 
-    Ok((config, read.tls))
+    Ok((config, parser.tls))
 }
 
-/// The password file that the URL names.
+/// Returns the path in the URL's `passfile` parameter.
 pub(super) fn passfile(url: &str) -> Option<PathBuf> {
     let mut files = split(url)
         .1
@@ -104,31 +111,35 @@ pub(super) fn passfile(url: &str) -> Option<PathBuf> {
     )
 }
 
-/// Whether the URL says that it leads to a pooler in transaction mode, as those made for Prisma do.
+/// Returns whether the URL has `pgbouncer=true`, which is Prisma's convention for a
+/// transaction-mode pooler.
 pub(super) fn names_pooler(url: &str) -> bool {
     split(url).1.split('&').any(|pair| pair == "pgbouncer=true")
 }
 
-/// Splits off the query. A password may hold a question mark, and a parameter an at sign.
+/// Splits a URL into the part before the query, and the query. A password may contain `?`, and a
+/// parameter may contain `@`.
 fn split(url: &str) -> (&str, &str) {
-    let authority = url.find("://").map_or(0, |at| at + 3);
+    let authority_start = url.find("://").map_or(0, |at| at + 3);
     let is_in_query = |at: &usize| {
-        url[authority..*at]
+        url[authority_start..*at]
             .split_once('?')
             .is_some_and(|(path, _)| path.contains('/') || path.is_empty())
     };
-    let host = url[authority..]
+    let host_start = url[authority_start..]
         .find('@')
-        .map(|at| authority + at)
+        .map(|at| authority_start + at)
         .filter(|at| !is_in_query(at))
-        .unwrap_or(authority);
-    url[host..]
-        .find('?')
-        .map_or((url, ""), |at| (&url[..host + at], &url[host + at + 1..]))
+        .unwrap_or(authority_start);
+    url[host_start..].find('?').map_or((url, ""), |at| {
+        (&url[..host_start + at], &url[host_start + at + 1..])
+    })
 }
 
+/// The options that have been collected from a URL's parameters.
 #[derive(Default)]
 struct Read {
+    /// The parameters that the driver handles itself, as `&name=value` pairs.
     for_driver: String,
     mode: Option<SslMode>,
     tls: Tls,
@@ -149,7 +160,8 @@ impl Read {
                 self.mode = Some(SslMode::Require)
             }
             ("sslmode", "verify-ca") => {
-                (self.mode, self.tls.verify) = (Some(SslMode::Require), Verify::Chain)
+                self.mode = Some(SslMode::Require);
+                self.tls.verify = Verify::Chain;
             }
             ("sslmode", "verify-full") | ("sslrootcert", "system") => {
                 self.mode = Some(SslMode::Require);
@@ -195,7 +207,8 @@ impl Read {
         Ok(())
     }
 
-    /// Moves the hosts and ports of `base` to the parameters, where `host` and `port` replace them.
+    /// Passes the hosts and ports to the driver as parameters, and returns `base` without them. The
+    /// URL parameters `host` and `port` take precedence over the values in `base`.
     fn with_servers(&mut self, base: &str) -> Result<String, String> {
         if self.hosts.is_empty() && self.ports.is_empty() {
             return Ok(base.into());
@@ -209,11 +222,10 @@ impl Read {
         let end = base[start..].find('/').map_or(base.len(), |at| start + at);
         let (hosts, ports): (Vec<_>, Vec<_>) = base[start..end]
             .split(',')
-            .map(|server| {
-                server
-                    .rsplit_once(':')
-                    .filter(|_| !server.ends_with(']'))
-                    .unwrap_or((server, ""))
+            .map(|server| match server.rsplit_once(':') {
+                // The colons in a bracketed IPv6 address do not separate a port.
+                Some(host_and_port) if !server.ends_with(']') => host_and_port,
+                _ => (server, ""),
             })
             .map(|(host, port)| {
                 (
@@ -248,11 +260,15 @@ impl Read {
             utf8_percent_encode(value, NON_ALPHANUMERIC)
         );
         if format!("postgres://?{pair}").parse::<Config>().is_err() {
-            let is_name = name.len() <= 40
+            let is_safe_to_show = name.len() <= 40
                 && name
                     .bytes()
                     .all(|byte| byte.is_ascii_alphanumeric() || b"_-".contains(&byte));
-            let name = if is_name { name } else { "(name not shown)" };
+            let name = if is_safe_to_show {
+                name
+            } else {
+                "(name not shown)"
+            };
             return Err(format!(
                 "the parameter `{name}` is not supported, or has an unsupported value. Remove it from the URL"
             ));
@@ -264,7 +280,8 @@ impl Read {
     }
 }
 
-/// The password of the first matching `host:port:database:user:password` line.
+/// Returns the password from the first matching `host:port:database:user:password` line of a
+/// password file.
 fn password_in(lines: &str, config: &Config) -> Option<String> {
     let host = match config.get_hosts().first() {
         Some(Host::Tcp(name)) => name,
@@ -272,7 +289,7 @@ fn password_in(lines: &str, config: &Config) -> Option<String> {
     };
     let port = config.get_ports().first().unwrap_or(&5432).to_string();
     let user = config.get_user()?;
-    let wanted = [host, &port, config.get_dbname().unwrap_or(user), user];
+    let expected = [host, &port, config.get_dbname().unwrap_or(user), user];
     lines.lines().find_map(|line| {
         let mut fields = vec![String::new()];
         let mut characters = line.chars();
@@ -286,9 +303,13 @@ fn password_in(lines: &str, config: &Config) -> Option<String> {
 
         let matches = fields
             .iter()
-            .zip(wanted)
-            .all(|(field, wanted)| field == "*" || field == wanted);
-        fields.into_iter().nth(4).filter(|_| matches)
+            .zip(expected)
+            .all(|(field, expected)| field == "*" || field == expected);
+        if matches {
+            fields.into_iter().nth(4)
+        } else {
+            None
+        }
     })
 }
 

@@ -1,8 +1,9 @@
-//! The format of a journal row: a version, then one record for each append.
+//! The binary format of a row in the chunk journal, which temporarily stores the new chunks of many
+//! streams. A row has a version byte, followed by one record for each append.
 //!
-//! A record is the 16 bytes of the task, then epoch, first seq and chunks as [`crate::logs::codec`]
-//! writes them, and a checksum of all that. Each has its own, so that a damaged one costs no other
-//! stream.
+//! A record contains the 16-byte task id, the writer's epoch, the first sequence number, the chunks
+//! (encoded by [`crate::logs::codec`]) and a checksum. Each record has its own checksum, so that
+//! damage to one record does not affect other streams.
 
 use std::collections::HashMap;
 
@@ -24,7 +25,7 @@ const HALF_BYTES: usize = ID_BYTES / 2;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Record {
     pub task: TaskId,
-    /// The writer's epoch.
+    /// The writer's epoch, which increases whenever the stream gets a new owner.
     pub epoch: u64,
     pub chunks: Vec<Chunk>,
 }
@@ -78,8 +79,8 @@ fn read_record(rest: &mut &[u8], version: u8) -> Result<Record, Damaged> {
     })
 }
 
-/// The streams whose records are looked for in a damaged row, by either half of their ids, since
-/// the other may be damaged.
+/// The task ids to search for in a damaged row. They are indexed by each half of the id, because
+/// the other half may be damaged.
 pub struct OpenStreams(HashMap<Vec<u8>, Vec<TaskId>>);
 
 impl OpenStreams {
@@ -93,10 +94,10 @@ impl OpenStreams {
         Self(halves)
     }
 
-    /// The task whose id, or its second half, begins these bytes. Tasks of one millisecond share
-    /// the first half.
+    /// Returns the task whose id, or the second half of whose id, is at the start of `bytes`. The
+    /// first half alone is not enough, because tasks created in the same millisecond share it.
     fn find(&self, bytes: &[u8]) -> Option<TaskId> {
-        let is_named = |task: &TaskId| {
+        let is_match = |task: &TaskId| {
             let id = task.as_bytes();
             bytes.starts_with(&id[HALF_BYTES..]) || differs_by_a_byte_at_most(id, bytes)
         };
@@ -104,34 +105,38 @@ impl OpenStreams {
             .get(bytes.get(..HALF_BYTES)?)?
             .iter()
             .copied()
-            .find(is_named)
+            .find(is_match)
     }
 }
 
-/// Whether `bytes` begin with `id`, of which one byte may be changed or cut.
+/// Returns whether `bytes` starts with `id`, allowing for one changed or missing byte.
 fn differs_by_a_byte_at_most(id: &[u8], bytes: &[u8]) -> bool {
-    let same = id
+    let common_prefix_len = id
         .iter()
         .zip(bytes)
         .take_while(|(one, other)| one == other)
         .count();
-    let after = id.get(same + 1..).unwrap_or_default();
-    [same, same + 1]
+    let id_suffix = id.get(common_prefix_len + 1..).unwrap_or_default();
+    [common_prefix_len, common_prefix_len + 1]
         .into_iter()
-        .any(|at| bytes.get(at..).is_some_and(|rest| rest.starts_with(after)))
+        .any(|at| {
+            bytes
+                .get(at..)
+                .is_some_and(|rest| rest.starts_with(id_suffix))
+        })
 }
 
 #[derive(Debug, PartialEq, Eq)]
 pub enum Salvaged {
     Intact(Record),
-    /// `last_seq` is what the damaged record claims, if it can be read that far.
+    /// A damaged record. `last_seq` is calculated from its header, if the header is readable.
     Lost {
         task: TaskId,
         last_seq: Option<u64>,
     },
 }
 
-/// What a row that cannot be decoded still has of the `open` streams.
+/// Searches a row that cannot be decoded for the records of the `open` streams.
 pub fn salvage(row: &[u8], open: &OpenStreams) -> Vec<Salvaged> {
     let mut found = Vec::new();
     let Some((&version, mut rest)) = row.split_first() else {

@@ -1,9 +1,9 @@
-//! In-memory index, by task, of the committed chunks that are in the journal but not yet in the
-//! table.
+//! An in-memory copy of the chunk journal, indexed by task. It contains the stream chunks that are
+//! committed, but that have not been moved to their permanent tables yet.
 //!
-//! Only the writer changes it, and only after a commit. Readers consult it before taking their
-//! snapshot of the table, so a chunk that was just moved is in the snapshot. A chunk found in both
-//! has the same seq.
+//! Only the writer changes the memtable, and only after a commit. Readers consult it before they
+//! take their snapshot of the tables, so they cannot miss a chunk that is being moved. They may
+//! find a chunk in both places, and can recognise that by its sequence number.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 
@@ -14,17 +14,19 @@ use smol_str::SmolStr;
 
 use crate::append::head::Head;
 
-/// The part of a task's log that is not yet in the table.
+/// The newest chunks of one task's stream, which are not in the permanent tables yet.
 #[derive(Debug)]
 pub struct Tail {
     head: Head,
-    /// Contiguous, ending at the head.
+    /// Consecutive chunks that end at `head.last_seq`.
     chunks: VecDeque<Chunk>,
+    /// The sequence number for each idempotency key.
     keys: HashMap<SmolStr, u64>,
     bytes: usize,
 }
 
 impl Tail {
+    /// Creates an empty tail that continues from `head`.
     #[must_use]
     pub fn behind(head: Head) -> Self {
         Self {
@@ -40,23 +42,23 @@ impl Tail {
         self.head
     }
 
-    /// Oldest first.
+    /// Returns the chunks, oldest first.
     pub fn chunks(&self) -> impl Iterator<Item = &Chunk> {
         self.chunks.iter()
     }
 
-    /// Oldest first.
+    /// Returns the chunks, oldest first.
     pub fn into_chunks(self) -> impl Iterator<Item = Chunk> {
         self.chunks.into_iter()
     }
 
-    /// The seq of the chunk with this idempotency key.
+    /// Returns the sequence number of the chunk with this idempotency key.
     #[must_use]
     pub fn seq_of_key(&self, key: &str) -> Option<u64> {
         self.keys.get(key).copied()
     }
 
-    /// The chunks must continue from the head.
+    /// Adds chunks, whose sequence numbers must continue from the last chunk.
     pub fn extend(&mut self, epoch: u64, chunks: impl IntoIterator<Item = Chunk>) {
         self.head.epoch = epoch;
         for chunk in chunks {
@@ -90,13 +92,12 @@ pub struct Memtable {
 }
 
 impl Memtable {
-    /// Bytes of all chunks, as [`Chunk::weight`] counts them.
+    /// Returns the total size of all chunks, measured by [`Chunk::weight`].
     #[must_use]
     pub fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// Whether every chunk is in the table.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.tails.is_empty()
@@ -107,7 +108,7 @@ impl Memtable {
         self.tails.get(&task)
     }
 
-    /// The tasks that have a tail, in no order.
+    /// Returns the tasks that have chunks in the memtable, in no particular order.
     #[must_use]
     pub fn tasks(&self) -> Vec<TaskId> {
         self.tails.keys().copied().collect()
@@ -126,8 +127,8 @@ impl Memtable {
         }
     }
 
-    /// Removes a task's chunks up to `seq`, which are now in the table, and its tail if that is
-    /// then empty. The caller frees `taken` outside the lock.
+    /// Moves a task's chunks up to `seq` into `taken`, after they have been stored permanently. The
+    /// caller can then free them outside the lock.
     pub fn take_upto(&mut self, task: TaskId, seq: u64, taken: &mut Vec<Chunk>) {
         let Some(tail) = self.tails.get_mut(&task) else {
             return;
@@ -140,7 +141,8 @@ impl Memtable {
         }
     }
 
-    /// A task's last seq and up to `chunks_max` of its newest chunks in memory, oldest first.
+    /// Returns a task's last sequence number and up to `chunks_max` of its newest chunks, oldest
+    /// first.
     #[must_use]
     pub fn newest(&self, task: TaskId, chunks_max: usize) -> Option<(u64, Vec<Chunk>)> {
         let tail = self.tails.get(&task)?;
@@ -151,8 +153,8 @@ impl Memtable {
         ))
     }
 
-    /// Chunks with `after < seq <= upto`, at most about `bytes_max` of them but at least one if
-    /// there is one.
+    /// Returns the chunks with `after < seq <= upto` that fit into `bytes_max`. The first chunk is
+    /// always included.
     #[must_use]
     pub fn read(&self, task: TaskId, after: u64, upto: u64, bytes_max: usize) -> Vec<Chunk> {
         let Some(chunks) = self.tails.get(&task).map(|tail| &tail.chunks) else {
@@ -170,31 +172,32 @@ impl Memtable {
     }
 }
 
-/// Appends the memtable's `fresh` chunks to those from the table, up to about `bytes_max` in total
-/// but at least one chunk.
+/// Appends chunks from the memtable to chunks from the permanent tables, up to `bytes_max` in
+/// total. The first chunk is always included.
 #[must_use]
-pub fn joined(mut stored: Vec<Chunk>, fresh: &[Chunk], bytes_max: usize) -> Vec<Chunk> {
+pub fn joined(mut stored: Vec<Chunk>, in_memory: &[Chunk], bytes_max: usize) -> Vec<Chunk> {
     let last = stored.last().map(|chunk| chunk.seq);
-    let next = fresh.first().map(|chunk| chunk.seq);
+    let next = in_memory.first().map(|chunk| chunk.seq);
     // A gap means that the table read already used up the byte budget.
     if last.is_none_or(|last| next == Some(last + 1)) {
-        extend_within(&mut stored, fresh.iter(), bytes_max);
+        extend_within(&mut stored, in_memory.iter(), bytes_max);
     }
     stored
 }
 
-/// The newest chunks of the table and memtable that fit the limits, oldest first. A concurrent
-/// compaction may have put a chunk in both, or moved the table ahead of `fresh`.
+/// Merges chunks from the permanent tables and from the memtable, and returns the newest ones that
+/// fit the limits, oldest first. Because of a concurrent compaction, the two lists may overlap, and
+/// `stored` may even be ahead of `in_memory`.
 #[must_use]
 pub fn newest(
     stored: Vec<Chunk>,
-    fresh: Vec<Chunk>,
+    in_memory: Vec<Chunk>,
     chunks_max: usize,
     bytes_max: usize,
 ) -> Vec<Chunk> {
     let all: BTreeMap<u64, Chunk> = stored
         .into_iter()
-        .chain(fresh)
+        .chain(in_memory)
         .map(|chunk| (chunk.seq, chunk))
         .collect();
     let mut found: Vec<Chunk> = Vec::new();

@@ -1,21 +1,24 @@
-//! The chunk journal. Chunks are written twice: first to one journal row per transaction, and
-//! later, batched by task, to the table. Appends are scattered over many streams, so a direct
-//! insert would dirty a page or two per chunk.
+//! The embedded store's journal for stream chunks. Each chunk is written twice. First, all new
+//! chunks of a transaction go into one row of the journal table. Later, they are moved to their
+//! permanent tables, grouped by task. Inserting each chunk directly would dirty a page or two,
+//! because the chunks belong to many different streams.
 //!
-//! The writer owns the [`Journal`]. Within a transaction it only stages what will change;
-//! [`Journal::committed`] makes that true in the [`Memtable`], which readers see too. After a
-//! transaction that failed, memory is read from the journal again, as at the start
-//! ([`Journal::load`]).
+//! The writer thread owns the [`Journal`]. During a transaction, the journal only stages its
+//! changes. After the commit, [`Journal::committed`] applies them to the [`Memtable`], an in-memory
+//! copy of the journal that readers use too. After a failed transaction, the memtable is rebuilt
+//! from the journal table, as it is at startup ([`Journal::load`]).
 //!
-//! **Compaction** moves chunks to the table: the tasks of the memtable, sorted as the table is, a
-//! slice in each transaction. A slice is at least twice what the transaction appends, so the
-//! memtable shrinks whatever the load, and never holds more than its bound and a few transactions.
-//! Then the journal rows of before are dropped, a few in each transaction.
+//! **Compaction** moves chunks to the permanent tables. It goes through the memtable's tasks in
+//! table order, and moves one slice in each transaction. A slice is at least twice as large as the
+//! transaction's new chunks. The memtable therefore shrinks under any load, and exceeds its limit
+//! by only a few transactions. Finally, the old journal rows are deleted, a few in each
+//! transaction.
 //!
-//! The second write pays for itself: a direct insert dirties about 8 KiB for a 150-byte chunk,
-//! while a compaction writes each page once. A compaction starts at
-//! `limits.store_journal_bytes_max`, or after a minute if the node has time. Anything that needs a
-//! whole log in the table (opening a stream, ending a task) has the writer move it first.
+//! Writing twice is cheaper overall. A direct insert dirties about 8 KiB for a 150-byte chunk,
+//! while a compaction writes each page once. A compaction starts when the memtable reaches
+//! `limits.store_journal_bytes_max`, or after a minute if the writer is idle. An operation that
+//! needs all of a task's chunks in the permanent tables, such as opening a stream or ending a task,
+//! first has the writer *flush* that task.
 
 mod codec;
 mod memtable;
@@ -40,34 +43,34 @@ pub(crate) use self::replay::replay;
 use super::streams;
 use crate::append::head::Head;
 use crate::append::{BeginTasks, checkpoints};
-use crate::damage::Damage;
 use crate::sql::sqlite::{Embedded, execute, sql_error};
 use crate::sql::{Sql, ready};
 
 /// Minimum size of a compaction slice, measured by [`Chunk::weight`].
 const SLICE_BYTES_MIN: usize = 64 * 1024;
-/// Capacity of the row buffer that is kept for reuse.
+/// The capacity that the row buffer retains between transactions.
 const ROW_KEPT_BYTES: usize = 1024 * 1024;
-/// Journal rows deleted per transaction; raised if needed to finish within
-/// [`DROP_TRANSACTIONS_MAX`].
+/// The number of journal rows that one transaction deletes. It is raised if necessary to finish
+/// within [`DROP_TRANSACTIONS_MAX`].
 const DROP_ROWS: i64 = 64;
-/// Bound on the transactions that delete a compaction's journal rows, because the next compaction
-/// must wait for them.
+/// The maximum number of transactions for deleting a compaction's journal rows. The next compaction
+/// has to wait for them.
 const DROP_TRANSACTIONS_MAX: i64 = 16;
-/// Appends of this size ([`Append::weight`]) fill whole table pages, so they bypass the journal.
+/// An append of at least this size ([`Append::weight`]) fills entire table pages, so it bypasses
+/// the journal.
 const DIRECT_BYTES: usize = 16 * 1024;
 
 /// The writer's journal state.
 pub struct Journal {
     begin_tasks: BeginTasks,
     memtable: Arc<Mutex<Memtable>>,
-    /// Bytes of the memtable above which a compaction begins.
+    /// The memtable size above which a compaction begins.
     bytes_max: usize,
     staged: Staged,
     compaction: Option<Compaction>,
-    /// Id of the oldest row.
+    /// The id of the oldest journal row.
     first_row: i64,
-    /// Id of the next row.
+    /// The id of the next journal row.
     next_row: i64,
     /// Bytes of the rows written since the last compaction began.
     bytes_since_compaction: usize,
@@ -76,25 +79,26 @@ pub struct Journal {
 /// Changes to apply to the memtable when the transaction commits.
 #[derive(Default)]
 struct Staged {
-    /// New chunks, which follow those in the memtable, or in the table if the task is settled.
+    /// Each task's new chunks. They follow the task's chunks in the memtable, or in the permanent
+    /// tables if the task has been flushed.
     tails: HashMap<TaskId, Tail, RandomState>,
-    /// Tasks whose earlier chunks are all in the table.
+    /// Tasks whose earlier chunks have all been moved to the permanent tables.
     settled: HashSet<TaskId, RandomState>,
-    /// Tasks to be settled before the commit, whose chunks are not all in `row`.
+    /// Tasks with a large append that bypassed `row`. They must be flushed before the commit.
     large: HashSet<TaskId>,
-    /// Tasks and the last seq the table now has.
+    /// The tasks that compaction has advanced, each with the last sequence number that was moved.
     compacted: Vec<(TaskId, u64)>,
-    /// The row to be written.
+    /// The encoded journal row that this transaction will insert.
     row: Vec<u8>,
 }
 
-/// A compaction under way.
+/// A compaction in progress.
 struct Compaction {
-    /// Tasks whose chunks are still to be moved, the next one last.
+    /// The tasks whose chunks still have to be moved. The next task is at the end.
     tasks: Vec<TaskId>,
     /// Exclusive end of the journal rows that can be deleted once the chunks are moved.
     rows_end: i64,
-    /// Rows to be dropped by one transaction.
+    /// The number of journal rows that each transaction deletes.
     drop_rows: i64,
 }
 
@@ -102,8 +106,12 @@ impl Journal {
     /// Recovers the journal left by the previous run.
     ///
     /// # Errors
-    /// The database cannot be read.
-    pub fn load(c: &Connection, bytes_max: usize, begin_tasks: BeginTasks) -> StoreResult<Self> {
+    /// Fails if the database cannot be read.
+    pub fn load(
+        connection: &Connection,
+        bytes_max: usize,
+        begin_tasks: BeginTasks,
+    ) -> StoreResult<Self> {
         let mut journal = Self {
             begin_tasks,
             memtable: Arc::default(),
@@ -114,11 +122,11 @@ impl Journal {
             next_row: 1,
             bytes_since_compaction: 0,
         };
-        journal.reload(c)?;
+        journal.reload(connection)?;
         Ok(journal)
     }
 
-    /// Shared with the readers.
+    /// Returns the memtable, which is shared with the readers.
     #[must_use]
     pub fn memtable(&self) -> Arc<Mutex<Memtable>> {
         self.memtable.clone()
@@ -127,8 +135,8 @@ impl Journal {
     /// Rebuilds memory from the journal, because the outcome of a failed commit is unknown.
     ///
     /// # Errors
-    /// As [`Self::load`]; memory is as it was before the transaction, and not to be relied on.
-    pub fn reload(&mut self, c: &Connection) -> StoreResult<()> {
+    /// Fails if the database cannot be read. The memtable may then be out of date.
+    pub fn reload(&mut self, connection: &Connection) -> StoreResult<()> {
         self.staged = Staged::default();
         self.compaction = None;
         let Replay {
@@ -136,8 +144,10 @@ impl Journal {
             rows,
             bytes,
             damage,
-        } = replay(c)?;
-        damage.into_iter().for_each(Damage::report);
+        } = replay(connection)?;
+        for damaged_rows in damage {
+            damaged_rows.report();
+        }
 
         let rows = rows.unwrap_or(1..1);
         self.first_row = rows.start;
@@ -147,27 +157,27 @@ impl Journal {
         Ok(())
     }
 
-    /// Appends chunks, unless a newer owner has written or the task has ended.
+    /// Appends chunks, unless a newer owner has written to the stream or the task has ended.
     ///
     /// # Errors
-    /// The append is refused, and has changed nothing.
+    /// Fails if the append is rejected, in which case nothing has changed.
     pub fn append(&mut self, database: &Embedded, append: Append) -> StoreResult<()> {
         let Some(first) = append.chunks.first() else {
             return Ok(());
         };
 
-        let c = &*database.lock();
-        let head = self.head(c, append.task)?;
-        let unwritten = Head {
+        let connection = &*database.lock();
+        let head = self.head(connection, append.task)?;
+        let empty_head = Head {
             epoch: append.epoch,
             last_seq: 0,
             closed: false,
         };
-        let behind = head.unwrap_or(unwritten);
-        if append.epoch < behind.epoch || !behind.admits(&append) {
+        let current_head = head.unwrap_or(empty_head);
+        if append.epoch < current_head.epoch || !current_head.admits(&append) {
             return Err(StoreError::Fenced);
         }
-        if head.is_none() && streams::is_deleted(c, append.task)? {
+        if head.is_none() && streams::is_deleted(connection, append.task)? {
             return Err(StoreError::Fenced);
         }
 
@@ -200,13 +210,14 @@ impl Journal {
         }
 
         let tail = self.staged.tails.entry(append.task);
-        tail.or_insert_with(|| Tail::behind(behind))
+        tail.or_insert_with(|| Tail::behind(current_head))
             .extend(append.epoch, append.chunks);
         Ok(())
     }
 
-    /// The head of a task's log, including staged appends; `None` if the log does not exist.
-    fn head(&self, c: &Connection, task: TaskId) -> StoreResult<Option<Head>> {
+    /// Returns the end of a task's stream, including staged appends, or `None` if the stream does
+    /// not exist.
+    fn head(&self, connection: &Connection, task: TaskId) -> StoreResult<Option<Head>> {
         if let Some(tail) = self.staged.tails.get(&task) {
             return Ok(Some(tail.head()));
         }
@@ -215,11 +226,11 @@ impl Journal {
         {
             return Ok(Some(tail.head()));
         }
-        streams::head(c, task)
+        streams::head(connection, task)
     }
 
-    /// Rejects duplicate idempotency keys: a duplicate means that another writer has taken over the
-    /// stream.
+    /// Rejects an append that reuses an idempotency key, because a duplicate means that another
+    /// writer has taken over the stream.
     fn check_keys(&self, database: &Embedded, append: &Append) -> StoreResult<()> {
         let mut keys = HashSet::new();
         for key in append
@@ -260,8 +271,8 @@ impl Journal {
         }
     }
 
-    /// Moves all of a task's chunks to the table, including staged ones. An error fails the
-    /// transaction.
+    /// Moves all of a task's chunks to the permanent tables, including staged chunks. After an
+    /// error, the transaction must be rolled back.
     pub fn settle(&mut self, database: &Embedded, task: TaskId) -> StoreResult<()> {
         let mut chunks = Vec::new();
         let mut head = None;
@@ -280,15 +291,16 @@ impl Journal {
         self.staged.settled.insert(task);
         let Some(head) = head else { return Ok(()) };
 
-        // A slice of this transaction may have moved some already.
-        let stored = streams::head(&database.lock(), task)?.map_or(0, |stored| stored.last_seq);
-        chunks.retain(|chunk| chunk.seq > stored);
+        // A compaction in this transaction may already have moved some of the chunks.
+        let stored_seq = streams::head(&database.lock(), task)?.map_or(0, |head| head.last_seq);
+        chunks.retain(|chunk| chunk.seq > stored_seq);
         streams::store_chunks(database, task, head, &chunks)
     }
 
-    /// Starts a compaction if the memtable exceeds its bound, the journal twice that, or `is_due`
-    /// and it is not empty. The journal's size matters because tasks that end are settled early and
-    /// leave rows that only a compaction deletes.
+    /// Starts a compaction if the memtable exceeds its limit, if the journal table exceeds twice
+    /// that limit, or if `is_due` is set and the journal is not empty. The table's size matters
+    /// because ended tasks are flushed from the memtable early, while only a compaction deletes
+    /// their journal rows.
     pub fn begin_compaction(&mut self, is_due: bool) {
         if self.compaction.is_some() {
             return;
@@ -317,7 +329,7 @@ impl Journal {
         });
     }
 
-    /// The ids of its rows.
+    /// Returns the ids of the journal's rows.
     #[must_use]
     pub const fn rows(&self) -> std::ops::Range<i64> {
         self.first_row..self.next_row
@@ -328,8 +340,9 @@ impl Journal {
         self.compaction.is_some()
     }
 
-    /// Moves the next slice of a running compaction: twice `appended_bytes`, and at least
-    /// `SLICE_BYTES_MIN`. An error fails the transaction.
+    /// Moves the next slice of the current compaction. The slice is twice as large as
+    /// `appended_bytes`, and at least `SLICE_BYTES_MIN`. After an error, the transaction must be
+    /// rolled back.
     pub fn compact(&mut self, database: &Embedded, appended_bytes: usize) -> StoreResult<()> {
         let Some(compaction) = &mut self.compaction else {
             return Ok(());
@@ -342,10 +355,11 @@ impl Journal {
             database
                 .lock()
                 .prepare_cached("DELETE FROM chunk_journal WHERE id < ?1")
-                .and_then(|mut s| s.execute([end]))
+                .and_then(|mut statement| statement.execute([end]))
                 .map_err(sql_error)?;
 
-            // Safe before the commit: a failed transaction reloads the journal.
+            // This is safe before the commit, because the journal is reloaded if the transaction
+            // fails.
             self.first_row = end;
             if end == compaction.rows_end {
                 self.compaction = None;
@@ -366,10 +380,10 @@ impl Journal {
         Ok(())
     }
 
-    /// Writes this transaction's journal row, just before the commit. An error fails the
-    /// transaction.
+    /// Writes this transaction's journal row, just before the commit. After an error, the
+    /// transaction must be rolled back.
     pub fn write(&mut self, database: &Embedded) -> StoreResult<()> {
-        let c = &*database.lock();
+        let connection = &*database.lock();
         for task in std::mem::take(&mut self.staged.large) {
             self.settle(database, task)?;
         }
@@ -378,15 +392,17 @@ impl Journal {
             return Ok(());
         }
 
-        // SQLite rolls back by itself on some errors; the row would then be committed alone.
-        if c.is_autocommit() {
+        // SQLite rolls back automatically on some errors. The row would then be committed without
+        // the rest of the transaction.
+        if connection.is_autocommit() {
             return Err(StoreError::Unavailable(
                 "the transaction ended unexpectedly".into(),
             ));
         }
 
-        c.prepare_cached("INSERT INTO chunk_journal (id, data) VALUES (?1, ?2)")
-            .and_then(|mut s| s.execute(params![self.next_row, self.staged.row]))
+        connection
+            .prepare_cached("INSERT INTO chunk_journal (id, data) VALUES (?1, ?2)")
+            .and_then(|mut statement| statement.execute(params![self.next_row, self.staged.row]))
             .map_err(sql_error)?;
         self.next_row += 1;
         self.bytes_since_compaction += self.staged.row.len();
@@ -410,46 +426,47 @@ impl Journal {
                 memtable.append(task, tail);
             }
         }
+        // The chunks are freed only after the lock has been released.
         drop(moved);
     }
 }
 
-/// One-time row changes for the first append of a stream or task.
+/// Creates the stream's row for its first append, and starts the task if the append requests that.
 fn begin(
     database: &Embedded,
     append: &Append,
     is_first: bool,
     begin_tasks: BeginTasks,
 ) -> StoreResult<()> {
-    let c = &*database.lock();
-    execute(c, "SAVEPOINT beginning")?;
-    let mut begun = if is_first {
-        streams::begin(c, append.task, append.epoch)
+    let connection = &*database.lock();
+    execute(connection, "SAVEPOINT beginning")?;
+    let mut result = if is_first {
+        streams::begin(connection, append.task, append.epoch)
     } else {
         Ok(())
     };
-    if begun.is_ok() && append.begins_task {
-        begun = ready(begin_tasks(
+    if result.is_ok() && append.begins_task {
+        result = ready(begin_tasks(
             &Sql::Sqlite(database),
             &[(append.task, append.now)],
         ))
-        .and_then(|wrong| {
-            wrong
+        .and_then(|unstartable_tasks| {
+            unstartable_tasks
                 .get(&append.task)
                 .map_or(Ok(()), |status| Err(StoreError::WrongStatus(*status)))
         });
     }
 
-    if begun.is_err() {
-        execute(c, "ROLLBACK TO beginning")?;
+    if result.is_err() {
+        execute(connection, "ROLLBACK TO beginning")?;
     }
 
-    execute(c, "RELEASE beginning")?;
-    begun
+    execute(connection, "RELEASE beginning")?;
+    result
 }
 
-/// Takes the next slice of a compaction, with each task's resulting table head. The last task may
-/// be taken only in part.
+/// Takes the next slice of a compaction. Each entry has a task, the end of its stored stream after
+/// the move, and the chunks to move. The slice may include only some chunks of its last task.
 fn slice_of(
     compaction: &mut Compaction,
     memtable: &Memtable,
@@ -460,7 +477,7 @@ fn slice_of(
     while bytes < bytes_min
         && let Some(task) = compaction.tasks.pop()
     {
-        // The task may have been settled since the compaction began.
+        // The task may have been flushed since the compaction began.
         let Some(tail) = memtable.tail(task) else {
             continue;
         };

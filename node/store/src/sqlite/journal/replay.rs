@@ -1,7 +1,8 @@
-//! Reads the journal's rows into a memtable, as after a crash.
+//! Rebuilds the memtable from the rows of the chunk journal, for example after a crash. The journal
+//! temporarily stores new stream chunks, and the memtable is its in-memory copy.
 //!
-//! A damaged record stops no replay. Its stream gets lost chunks in its place, and a compaction
-//! stores those like any other.
+//! A damaged record does not stop the replay. Its chunks are replaced by placeholders for lost
+//! chunks, which compaction later stores like any other chunks.
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
@@ -24,21 +25,22 @@ const TABLE: &str = "chunk_journal";
 
 #[derive(Default)]
 pub struct Replay {
-    /// The chunks that are not in their table yet.
+    /// The chunks that are not in their permanent tables yet.
     pub memtable: Memtable,
-    /// The ids of the rows; `None` without any.
+    /// The ids of the journal rows, or `None` if there are no rows.
     pub rows: Option<Range<i64>>,
-    /// The size of the rows.
+    /// The total size of the journal rows.
     pub bytes: usize,
     pub damage: Vec<Damage>,
 }
 
 /// A stream during the replay.
 struct Stream {
-    /// The last seq in the table.
+    /// The last sequence number in the permanent tables.
     stored_seq: u64,
     tail: Tail,
-    /// Where damaged records have probably ended. The stream's next intact record knows better.
+    /// The estimated last sequence number of the damaged records. The stream's next intact record,
+    /// if there is one, replaces the estimate.
     lost_upto: u64,
     is_damaged: bool,
 }
@@ -87,6 +89,7 @@ impl Stream {
         }
     }
 
+    /// Fills the stream up to `seq` with placeholders for lost chunks.
     fn lose_upto(&mut self, seq: u64) {
         let head = self.tail.head();
         self.is_damaged |= seq > head.last_seq;
@@ -95,19 +98,20 @@ impl Stream {
     }
 }
 
-/// The streams that records have named; `None` for that of a deleted task.
+/// The streams that have appeared in records so far. The value is `None` if the task has been
+/// deleted.
 #[derive(Default)]
 struct Streams(HashMap<TaskId, Option<Stream>>);
 
 impl Streams {
-    fn add(&mut self, c: &Connection, found: Salvaged) -> StoreResult<()> {
-        let (Salvaged::Intact(Record { task, .. }) | Salvaged::Lost { task, .. }) = found;
+    fn add(&mut self, connection: &Connection, salvaged: Salvaged) -> StoreResult<()> {
+        let (Salvaged::Intact(Record { task, .. }) | Salvaged::Lost { task, .. }) = salvaged;
         let stream = match self.0.entry(task) {
             Entry::Occupied(known) => known.into_mut(),
-            Entry::Vacant(new) => new.insert(match streams::head(c, task)? {
+            Entry::Vacant(new) => new.insert(match streams::head(connection, task)? {
                 Some(head) => Some(Stream::behind(head)),
-                None if streams::is_deleted(c, task)? => None,
-                // Without its row, the stream can take no chunk.
+                None if streams::is_deleted(connection, task)? => None,
+                // The stream's row is missing, so its chunks cannot be stored.
                 None => Some(Stream::behind(Head {
                     epoch: 0,
                     last_seq: 0,
@@ -116,7 +120,7 @@ impl Streams {
             }),
         };
 
-        match (stream, found) {
+        match (stream, salvaged) {
             (Some(stream), Salvaged::Intact(record)) => stream.add(record),
             (Some(stream), Salvaged::Lost { last_seq, .. }) => stream.add_damaged(last_seq),
             (None, _) => {}
@@ -125,22 +129,22 @@ impl Streams {
     }
 }
 
-fn open_streams(c: &Connection) -> rusqlite::Result<OpenStreams> {
-    let mut statement = c.prepare("SELECT task FROM streams WHERE closed = 0")?;
+fn open_streams(connection: &Connection) -> rusqlite::Result<OpenStreams> {
+    let mut statement = connection.prepare("SELECT task FROM streams WHERE closed = 0")?;
     let ids: Vec<[u8; 16]> = statement
         .query_map([], |row| row.get(0))?
         .collect::<rusqlite::Result<_>>()?;
     Ok(OpenStreams::of(ids.into_iter().map(TaskId::from_bytes)))
 }
 
-/// Changes nothing, and reports nothing.
-pub fn replay(c: &Connection) -> StoreResult<Replay> {
+/// Reads the journal without changing it. Damage is returned in the result, and is not reported.
+pub fn replay(connection: &Connection) -> StoreResult<Replay> {
     let mut replay = Replay::default();
     let mut streams = Streams::default();
 
-    // Read at the first damaged row.
+    // The open streams are loaded only when the first damaged row is found.
     let mut open: Option<OpenStreams> = None;
-    let mut statement = c
+    let mut statement = connection
         .prepare_cached("SELECT id, data FROM chunk_journal ORDER BY id")
         .map_err(sql_error)?;
     let mut rows = statement.query([]).map_err(sql_error)?;
@@ -154,16 +158,17 @@ pub fn replay(c: &Connection) -> StoreResult<Replay> {
             .unwrap_or_default();
         replay.bytes += data.len();
 
-        let found = match (codec::decode(data), &mut open) {
+        let records = match (codec::decode(data), &mut open) {
             (Ok(records), _) => records.into_iter().map(Salvaged::Intact).collect(),
             (Err(_), Some(open)) => codec::salvage(data, open),
-            (Err(_), unread) => {
-                codec::salvage(data, unread.insert(open_streams(c).map_err(sql_error)?))
-            }
+            (Err(_), not_loaded) => codec::salvage(
+                data,
+                not_loaded.insert(open_streams(connection).map_err(sql_error)?),
+            ),
         };
 
-        for one in found {
-            streams.add(c, one)?;
+        for record in records {
+            streams.add(connection, record)?;
         }
     }
 

@@ -1,4 +1,4 @@
-//! Lists of agents, apps and their keys.
+//! The console's lists of agents, apps and their keys.
 
 use muster_actors::ports::store::AdminQuery;
 use muster_protocol::admin::AgentRef;
@@ -25,20 +25,23 @@ pub async fn agents(sql: &Sql<'_>, query: &AdminQuery) -> Rows {
         UNION ALL SELECT agent FROM team_members WHERE team = ?)";
     select.search(filter, by_id, &["a.name", "a.did"]);
 
-    let capable =
+    let has_capability =
+        // The column `folded` holds the normalized name of the capability.
         "EXISTS (SELECT 1 FROM agent_capabilities c WHERE c.folded = ? AND c.agent = a.id)";
-    select.with(capable, filter.capability.as_deref().map(normalized));
-    let online = || Some(Value::ids(query.online.iter().copied()));
+    select.with(has_capability, filter.capability.as_deref().map(normalized));
+
+    let online_ids = || Some(Value::ids(query.online.iter().copied()));
     match (filter.status.as_deref(), sql.dialect()) {
-        (Some("online"), Dialect::Sqlite) => select.with("a.id = ANY(?)", online()),
-        (Some("offline"), Dialect::Sqlite) => select.with("a.id <> ALL(?)", online()),
-        // As a subquery the ids are hashed; an array may be searched once for every row.
+        (Some("online"), Dialect::Sqlite) => select.with("a.id = ANY(?)", online_ids()),
+        (Some("offline"), Dialect::Sqlite) => select.with("a.id <> ALL(?)", online_ids()),
+        // PostgreSQL hashes the ids of a subquery, whereas it may search an array again for every
+        // row.
         (Some("online"), Dialect::Postgres) => {
-            select.with("a.id IN (SELECT unnest(?::uuid[]))", online())
+            select.with("a.id IN (SELECT unnest(?::uuid[]))", online_ids())
         }
         (Some("offline"), Dialect::Postgres) => select.with(
             "NOT EXISTS (SELECT 1 FROM unnest(?::uuid[]) AS o (id) WHERE o.id = a.id)",
-            online(),
+            online_ids(),
         ),
         _ => select.with("a.status = ?", filter.status.clone()),
     }
@@ -47,7 +50,7 @@ pub async fn agents(sql: &Sql<'_>, query: &AdminQuery) -> Rows {
         "{}, a.id, a.name, a.did, a.owner, a.status, a.capabilities, a.last_seen_at,
         (SELECT count(*) FROM tasks t WHERE t.provider = a.id AND t.status IN ('pending', 'in_progress')),
         a.base_price, a.handlers",
-        crate::tables::outcomes::columns("a")
+        crate::tables::agents::outcomes::columns("a")
     );
 
     let read = |row: &mut Row<'_>| {
@@ -70,17 +73,20 @@ pub async fn agents(sql: &Sql<'_>, query: &AdminQuery) -> Rows {
             online_since: None,
         }))
     };
+
     select
         .page(sql, Order::Id("a.id"), &query.page, columns, read)
         .await
 }
 
+/// Returns the names of these agents. With a `user`, the result has only that user's agents and
+/// active public agents.
 pub async fn agent_names(
     sql: &Sql<'_>,
     agents: &[AgentId],
     user: Option<UserId>,
 ) -> Result<Vec<AgentRef>, Failure> {
-    let names = "SELECT id, name, owner FROM agents WHERE id = ANY(?1)
+    let query = "SELECT id, name, owner FROM agents WHERE id = ANY(?1)
         AND (?2::uuid IS NULL OR owner = ?2 OR visible_to = 'everybody' AND status = 'active')";
     let read = |row: &mut Row<'_>| {
         Ok(AgentRef {
@@ -92,7 +98,7 @@ pub async fn agent_names(
     };
 
     sql.many_with(
-        names,
+        query,
         &[Value::ids(agents.iter().copied()), user.into()],
         read,
     )
@@ -107,6 +113,7 @@ pub async fn keys(sql: &Sql<'_>, query: &AdminQuery) -> Rows {
     select.with("c.agent IS NULL OR c.agent <> ?", Some(NOBODY));
     select.belonging(&query.filter, &["c.user_id"], &["c.agent"]);
     select.search(&query.filter, "c.id = ? OR c.user_id = ?", &["c.label"]);
+
     let columns = "c.id, c.kind, c.label, c.agent, c.user_id,
         (SELECT name FROM agents WHERE id = c.agent UNION ALL SELECT name FROM users WHERE id = c.user_id),
         c.scopes, c.created_at, c.expires_at, c.revoked_at";
@@ -124,6 +131,7 @@ pub async fn keys(sql: &Sql<'_>, query: &AdminQuery) -> Rows {
             revoked_at: row.take()?,
         }))
     };
+
     select
         .page(sql, Order::Id("c.id"), &query.page, columns, read)
         .await
@@ -149,6 +157,7 @@ pub async fn apps(sql: &Sql<'_>, query: &AdminQuery) -> Rows {
             created_at,
         }))
     };
+
     select
         .page(sql, Order::Id("id"), &query.page, "body", read)
         .await
@@ -159,7 +168,9 @@ pub async fn app_keys(sql: &Sql<'_>, query: &AdminQuery) -> Rows {
     select.with("a.owner = ?", query.filter.user);
     select.search(&query.filter, "k.id = ? OR k.app = ?", &[]);
     let read = |row: &mut Row<'_>| {
-        let (key, app): (AppKey, App) = (row.document()?, row.document()?);
+        let key: AppKey = row.document()?;
+        let app: App = row.document()?;
+
         Ok(StoredRow::AppKey(AppKeyRow {
             id: key.name(),
             app_id: app.id,

@@ -1,4 +1,5 @@
-//! Groups the failed tasks that have no retry by their capability, error and step.
+//! The console's list of failures. It groups the failed tasks that have not been retried by their
+//! capability, error type and failed step.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -13,11 +14,11 @@ use muster_protocol::tasks::record::{cause_of, error_reason, error_type};
 use super::select::page_of;
 use super::{Rows, task_history};
 use crate::sql::{Failure, Row, Sql, Value};
-use crate::tables::lists::tasks::{RecordFilteredList, TaskList};
 use crate::tables::tasks::damaged;
+use crate::tables::tasks::lists::{RecordFilteredList, TaskList};
 use crate::tables::tasks::selection::{NOT_ERASED, awaits_retry};
 
-/// Only the newest count.
+/// Only this many of the newest failed tasks are grouped.
 const TASKS_MAX: usize = 1_000;
 const MESSAGE_CHARS: usize = 120;
 
@@ -25,6 +26,7 @@ fn read(row: &mut Row<'_>) -> Result<StoredRow, Failure> {
     let task_id = row.take()?;
     let error = damaged::document(row.cell()?, task_id).unwrap_or_else(Json::null);
     let cause = cause_of(&error);
+
     Ok(StoredRow::Failure(FailureRow {
         task_id,
         error_type: error_type(&cause),
@@ -44,11 +46,11 @@ pub async fn failures(sql: &Sql<'_>, query: &AdminQuery, tasks: TaskList) -> Row
         .newest_ids(sql, None, TASKS_MAX)
         .await?;
 
-    let errors =
+    let select_errors =
         "SELECT id, CASE WHEN octet_length(error) <= 65536 THEN error END, capability, created_at
         FROM tasks WHERE id = ANY(?1) ORDER BY id DESC";
     let mut groups = BTreeMap::new();
-    for row in sql.many(errors, &[Value::Ids(ids)], read).await? {
+    for row in sql.many(select_errors, &[Value::Ids(ids)], read).await? {
         if let StoredRow::Failure(row) = row {
             let key = (
                 row.capability.clone(),
@@ -61,9 +63,10 @@ pub async fn failures(sql: &Sql<'_>, query: &AdminQuery, tasks: TaskList) -> Row
 
     let mut groups: Vec<FailureRow> = groups.into_values().collect();
     groups.sort_by_key(|group| Reverse(group.count));
-    let (wanted, page) = page_of(groups, &query.page);
+
+    let (page_groups, page) = page_of(groups, &query.page);
     Ok(Page {
-        items: wanted.into_iter().map(StoredRow::Failure).collect(),
+        items: page_groups.into_iter().map(StoredRow::Failure).collect(),
         ..page
     })
 }

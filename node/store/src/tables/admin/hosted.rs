@@ -1,4 +1,4 @@
-//! The list of hosted agents' instances.
+//! The console's list of the instances of hosted agents.
 
 use muster_actors::ports::store::AdminQuery;
 use muster_protocol::admin::stored::{InstanceRow, StoredRow};
@@ -10,7 +10,8 @@ use super::Rows;
 use super::select::Select;
 use crate::sql::{Failure, Row, Sql};
 
-/// An epoch is the time of its claim.
+/// The columns of an [`InstanceRow`]. `epoch` serves as the start time, because a node that takes
+/// ownership of an instance sets the epoch to the current time.
 const COLUMNS: &str = "i.class, i.name, CAST(coalesce(length(i.state), 0) AS bigint), i.pages,
     (SELECT count(*) FROM hosted_timers t WHERE t.class = i.class AND t.name = i.name), i.epoch";
 
@@ -25,11 +26,12 @@ fn read(row: &mut Row<'_>) -> Result<InstanceRow, Failure> {
     })
 }
 
+/// Selects all instances, or only those whose class belongs to `user` or to an agent of that user.
 fn select(user: Option<UserId>) -> Select {
-    let owned = "i.class IN (SELECT class FROM hosted_classes c
+    let is_owned_by_user = "i.class IN (SELECT class FROM hosted_classes c
         WHERE c.owner = ? OR c.owner IN (SELECT id FROM agents a WHERE a.owner = ?))";
     let mut select = Select::from("hosted_instances i");
-    select.with(owned, user);
+    select.with(is_owned_by_user, user);
     select
 }
 
@@ -38,6 +40,7 @@ pub async fn instances(sql: &Sql<'_>, query: &AdminQuery) -> Rows {
     if let Some(text) = &query.filter.text {
         select.with_any_case("strpos(lower(i.class || '/' || i.name), ?) > 0", text);
     }
+
     select
         .page_by_offset(sql, "i.class, i.name", &query.page, COLUMNS, |row| {
             read(row).map(StoredRow::Instance)
@@ -53,6 +56,7 @@ pub async fn instance(
     let mut select = select(user);
     select.with("i.class = ?", Some(key.class.to_string()));
     select.with("i.name = ?", Some(key.name.to_string()));
+
     sql.optional(
         &format!("SELECT {COLUMNS} FROM {}", select.rows),
         &select.values,

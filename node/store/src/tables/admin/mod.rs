@@ -1,6 +1,8 @@
-//! The console's lists and figures. They add no full index, because that slows the writes of all
-//! agents. Open work is found through partial indexes, and ended tasks as in the API's lists. A
-//! search in the text of other records may scan their table.
+//! Queries for the lists and statistics of the web console.
+//!
+//! These queries have no indexes of their own over entire tables, because such indexes would slow
+//! down the writes of all agents. Open tasks are found through partial indexes, and ended tasks in
+//! the same way as in the API's lists. A text search in other records may scan their table.
 
 mod accounts;
 mod failures;
@@ -22,7 +24,7 @@ use muster_protocol::base::time::Timestamp;
 use muster_protocol::hosted::names::Key;
 use muster_protocol::reports::backlog::{Load, QueueLoad};
 
-use super::lists::tasks::TaskList;
+use super::tasks::lists::TaskList;
 use crate::SqlStore;
 use crate::sql::Row;
 use crate::sql::{Failure, Sql, transaction, values};
@@ -52,7 +54,7 @@ async fn rows(sql: &Sql<'_>, list: StoredList, query: &AdminQuery, has_indexes: 
     }
 }
 
-/// Tables, and the lists that have nothing to show while they are empty.
+/// Pairs of a table and the console's lists that are empty as long as that table is empty.
 const OPTIONAL_LISTS: [(&str, &[&str]); 8] = [
     ("schedules", &["schedules"]),
     ("hosted_classes", &["instances"]),
@@ -64,10 +66,12 @@ const OPTIONAL_LISTS: [(&str, &[&str]); 8] = [
     ("webhooks", &["webhooks"]),
 ];
 
+/// Returns the names of the lists whose tables are empty.
 async fn unused_lists(sql: &Sql<'_>) -> Result<Vec<&'static str>, Failure> {
     let columns = OPTIONAL_LISTS
         .map(|(table, _)| format!("EXISTS (SELECT 1 FROM {table})"))
         .join(", ");
+
     let read = |row: &mut Row<'_>| {
         let mut unused = Vec::new();
         for (_, lists) in OPTIONAL_LISTS {
@@ -77,6 +81,7 @@ async fn unused_lists(sql: &Sql<'_>) -> Result<Vec<&'static str>, Failure> {
         }
         Ok(unused)
     };
+
     sql.one(&format!("SELECT {columns}"), &[], read).await
 }
 

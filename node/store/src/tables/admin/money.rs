@@ -1,4 +1,4 @@
-//! Lists of negotiations, balances, ledger entries and payment channels.
+//! The console's lists of negotiations, balances, ledger entries and payment channels.
 
 use muster_actors::ports::store::AdminQuery;
 use muster_protocol::admin::stored::{
@@ -14,11 +14,11 @@ use super::Rows;
 use super::select::{Order, Select};
 use crate::sql::{Failure, Row, Sql, Value};
 
-/// The columns that [`account`] reads, of a table called `l`.
+/// The columns that [`account`] reads. The query must give its ledger table the alias `l`.
 const ACCOUNT: &str =
     "l.kind, l.account, (SELECT name FROM agents WHERE l.kind = 'agent' AND id = l.account
     UNION ALL SELECT name FROM users WHERE l.kind = 'user' AND id = l.account)";
-/// Whether an account is that of the user `?` or one of their agents.
+/// The condition that an account belongs to the user `?` or to an agent of that user.
 const IS_OWN: &str = "l.kind IN ('agent', 'user')
     AND l.account IN (SELECT ?::uuid UNION ALL SELECT id FROM agents WHERE owner = ?)";
 
@@ -40,6 +40,7 @@ pub async fn negotiations(sql: &Sql<'_>, query: &AdminQuery) -> Rows {
     );
 
     select.with("n.status = ?", query.filter.status.clone());
+
     let columns = "n.offers, n.id, n.client, n.provider, n.status, n.agreement, n.updated_at";
     let read = |row: &mut Row<'_>| {
         let offers: Vec<Offer> = row.document()?;
@@ -54,6 +55,7 @@ pub async fn negotiations(sql: &Sql<'_>, query: &AdminQuery) -> Rows {
             updated_at: row.take()?,
         }))
     };
+
     select
         .page(sql, Order::Id("n.listed_as"), &query.page, columns, read)
         .await
@@ -65,6 +67,9 @@ pub async fn balances(sql: &Sql<'_>, query: &AdminQuery) -> Rows {
     select.with(IS_OWN, query.filter.user);
     select.with("l.account = ?", query.filter.agent);
     select.search(&query.filter, "l.account = ?", &[]);
+
+    // The last column is the agent's money in escrow and in payment channels. Those accounts name
+    // the agent in `holder`.
     let columns = format!(
         "{ACCOUNT}, l.balance,
         (SELECT coalesce(sum(h.balance), 0)::bigint FROM ledger_accounts h WHERE h.holder = l.account AND h.balance > 0)"
@@ -85,13 +90,18 @@ pub async fn balances(sql: &Sql<'_>, query: &AdminQuery) -> Rows {
 pub async fn transactions(sql: &Sql<'_>, query: &AdminQuery) -> Rows {
     let filter = &query.filter;
     let mut select = Select::from("ledger_entries e");
-    let posted = |condition: &str| {
+    let has_posting_where = |condition: &str| {
         format!("e.id IN (SELECT l.entry FROM ledger_postings l WHERE {condition})")
     };
-    select.with(&posted(IS_OWN), filter.user);
-    select.with(&posted("l.kind = 'agent' AND l.account = ?"), filter.agent);
-    let by_id = posted("l.entry = ? OR l.kind IN ('escrow', 'channel') AND l.account = ?");
+    select.with(&has_posting_where(IS_OWN), filter.user);
+    select.with(
+        &has_posting_where("l.kind = 'agent' AND l.account = ?"),
+        filter.agent,
+    );
+    let by_id =
+        has_posting_where("l.entry = ? OR l.kind IN ('escrow', 'channel') AND l.account = ?");
     select.search(filter, &by_id, &["e.reference"]);
+
     let read = |row: &mut Row<'_>| {
         Ok(StoredRow::Transaction(TransactionRow {
             id: row.take()?,
@@ -110,6 +120,7 @@ pub async fn transactions(sql: &Sql<'_>, query: &AdminQuery) -> Rows {
             read,
         )
         .await?;
+
     let mut entries = Vec::new();
     for row in &mut page.items {
         if let StoredRow::Transaction(entry) = row {
@@ -124,6 +135,7 @@ pub async fn transactions(sql: &Sql<'_>, query: &AdminQuery) -> Rows {
     );
     // `IS TRUE` keeps the planner from probing the index for every pair of entry and agent.
     postings.with(&format!("({IS_OWN}) IS TRUE"), filter.user);
+
     let list = format!(
         "SELECT l.entry, {ACCOUNT}, l.delta FROM {} ORDER BY l.delta",
         postings.rows
@@ -138,21 +150,28 @@ pub async fn transactions(sql: &Sql<'_>, query: &AdminQuery) -> Rows {
             },
         ))
     };
+
     for (id, posting) in sql.many(&list, &postings.values, read).await? {
         if let Some(entry) = entries.iter_mut().find(|entry| entry.id == id) {
             entry.postings.push(posting);
         }
     }
+
     Ok(page)
 }
 
-/// A damaged document gives `None`, so that the list still shows its channel.
+/// Reads the dispute from a payment channel's document. Returns `None` if the document is damaged,
+/// so that the channel still appears in the list.
 fn dispute(document: &[u8]) -> Option<DisputeRow> {
     const EVIDENCE_CHARS: usize = 2_000;
     let dispute = serde_json::from_slice::<Channel>(document).ok()?.dispute?;
-    let mut rest = dispute.evidence.as_str().chars();
-    let mut evidence: String = rest.by_ref().take(EVIDENCE_CHARS).collect();
-    evidence.extend(rest.next().map(|_| '…'));
+
+    let mut chars = dispute.evidence.as_str().chars();
+    let mut evidence: String = chars.by_ref().take(EVIDENCE_CHARS).collect();
+    if chars.next().is_some() {
+        evidence.push('…');
+    }
+
     Some(DisputeRow {
         agent_id: dispute.agent_id,
         reason: dispute.reason,
@@ -166,6 +185,7 @@ pub async fn payment_channels(sql: &Sql<'_>, query: &AdminQuery) -> Rows {
     select.belonging(&query.filter, &[], &["p.agent_a", "p.agent_b"]);
     select.search(&query.filter, "p.id = ?", &[]);
     select.with("p.status = ?", query.filter.status.clone());
+
     let columns = "p.id, p.status, p.agent_a, p.agent_b, p.balance_a, p.balance_b, p.nonce,
         CASE WHEN p.status = 'disputed' THEN p.document END";
     let read = |row: &mut Row<'_>| {
@@ -180,6 +200,7 @@ pub async fn payment_channels(sql: &Sql<'_>, query: &AdminQuery) -> Rows {
             dispute: dispute(row.cell()?.bytes()),
         }))
     };
+
     select
         .page(sql, Order::Id("p.id"), &query.page, columns, read)
         .await

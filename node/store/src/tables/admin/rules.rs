@@ -1,4 +1,4 @@
-//! The list of all owners' rules.
+//! The console's list of the rules of all owners.
 
 use muster_actors::ports::store::AdminQuery;
 use muster_protocol::admin::stored::StoredRow;
@@ -13,18 +13,21 @@ pub async fn rules(sql: &Sql<'_>, query: &AdminQuery) -> Rows {
     select.with("owner = ?", query.filter.user);
     let list = format!("SELECT owner, document FROM {} ORDER BY owner", select.rows);
     let sets = sql.many(&list, &select.values, read_owned_set).await?;
-    let all = sets
-        .into_iter()
-        .flat_map(|(owner, set)| set.into_iter().map(move |rule| (owner, rule)));
-    let all = all
-        .filter(|(_, (name, _))| query.filter.matches([name.as_str()]))
-        .collect();
-    let (wanted, mut page) = page_of(all, &query.page);
 
-    for (owner, rule) in wanted {
-        page.items.push(StoredRow::Rule(Box::new(
-            view(sql, owner, rule, None, query.now).await?,
-        )));
+    let mut matching_rules = Vec::new();
+    for (owner, set) in sets {
+        for (name, rule) in set {
+            if query.filter.matches([name.as_str()]) {
+                matching_rules.push((owner, (name, rule)));
+            }
+        }
+    }
+
+    let (page_rules, mut page) = page_of(matching_rules, &query.page);
+
+    for (owner, rule) in page_rules {
+        let rule_view = view(sql, owner, rule, None, query.now).await?;
+        page.items.push(StoredRow::Rule(Box::new(rule_view)));
     }
     Ok(page)
 }

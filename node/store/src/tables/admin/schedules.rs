@@ -1,4 +1,5 @@
-//! The list of all clients' schedules. An id is a hash, so its order is no order of time.
+//! The console's list of the schedules of all clients. The list is ordered by id. A schedule's id
+//! is a hash, so the order is not chronological.
 
 use muster_actors::ports::store::AdminQuery;
 use muster_protocol::admin::schedule::ScheduleRow;
@@ -24,7 +25,9 @@ pub async fn schedules(sql: &Sql<'_>, query: &AdminQuery) -> Rows {
     let filter = &query.filter;
     let mut select = Select::from("schedules s");
     select.belonging(filter, &[], &["s.client"]);
-    if let Some((id, text)) = filter.id().zip(filter.text.clone()) {
+    if let Some(id) = filter.id()
+        && let Some(text) = filter.text.clone()
+    {
         // The name of a schedule or an end user may look like an id.
         let by_name = select.bind("s.name = ? OR s.external_client = ?", text);
         let by_id = select.bind("s.id = ?", id);

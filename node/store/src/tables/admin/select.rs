@@ -1,5 +1,5 @@
-//! Builds a query from the filters that were given. Values are always parameters, never part of the
-//! text.
+//! Builds the query of a console list from the filters in the request. Values are always passed as
+//! parameters, and never become part of the SQL text.
 
 use std::collections::BTreeSet;
 
@@ -15,19 +15,24 @@ use crate::sql::{Failure, Row, Sql, Value};
 /// The column by which a list is ordered and paged.
 #[derive(Clone, Copy)]
 pub enum Order {
+    /// A column that holds an id.
     Id(&'static str),
+    /// A column that holds a sequence number.
     Seq(&'static str),
 }
 
+/// The tables, conditions and parameters of a query that is being built.
 pub struct Select {
     tables: String,
     /// The text after `FROM`, with its conditions.
     pub rows: String,
     pub values: Vec<Value<'static>>,
-    /// How many of the values the conditions use; later ones belong to columns.
+    /// The number of leading `values` that the conditions use. Later values belong to other parts
+    /// of the query.
     condition_values: usize,
-    /// The alternatives of the narrowest condition on whose rows they are, each with an index of
-    /// its own.
+    /// The branches of the `OR` condition that selects the rows of a user or agent, such as "is the
+    /// client" and "is the provider". Each branch has its own index. If there are several such
+    /// conditions, these are the branches of the last, which is the narrowest.
     sides: Vec<String>,
 }
 
@@ -53,7 +58,7 @@ impl Select {
         self.condition_values = self.values.len();
     }
 
-    /// Adds the condition if there is a value for its `?`.
+    /// Adds the condition with `value` in place of each `?`. Does nothing if there is no value.
     pub fn with(&mut self, condition: &str, value: Option<impl Into<Value<'static>>>) {
         if let Some(value) = value {
             let condition = self.bind(condition, value);
@@ -61,63 +66,70 @@ impl Select {
         }
     }
 
-    /// Keeps the rows of the filter's user and agent, given the columns that name users and agents.
-    pub fn belonging(&mut self, filter: &Filter, users: &[&str], agents: &[&str]) {
-        self.of_user(filter.user, users, agents);
-        self.of_agent(filter.agent, agents);
+    /// Restricts the query to the rows that belong to the filter's user and agent. The arguments
+    /// name the columns that hold user ids and agent ids.
+    pub fn belonging(&mut self, filter: &Filter, user_columns: &[&str], agent_columns: &[&str]) {
+        self.of_user(filter.user, user_columns, agent_columns);
+        self.of_agent(filter.agent, agent_columns);
     }
 
-    pub fn of_user(&mut self, user: Option<UserId>, users: &[&str], agents: &[&str]) {
-        let is = |column: &&str| format!("{column} = ?");
-        let is_owned =
+    pub fn of_user(&mut self, user: Option<UserId>, user_columns: &[&str], agent_columns: &[&str]) {
+        let is_user = |column: &&str| format!("{column} = ?");
+        let is_users_agent =
             |column: &&str| format!("{column} = ANY(ARRAY(SELECT id FROM agents WHERE owner = ?))");
         if let Some(user) = user {
             self.either(
-                users.iter().map(is).chain(agents.iter().map(is_owned)),
+                user_columns
+                    .iter()
+                    .map(is_user)
+                    .chain(agent_columns.iter().map(is_users_agent)),
                 user.into(),
             );
         }
     }
 
-    pub fn of_agent(&mut self, agent: Option<AgentId>, agents: &[&str]) {
+    pub fn of_agent(&mut self, agent: Option<AgentId>, agent_columns: &[&str]) {
         if let Some(agent) = agent {
             self.either(
-                agents.iter().map(|column| format!("{column} = ?")),
+                agent_columns.iter().map(|column| format!("{column} = ?")),
                 agent.into(),
             );
         }
     }
 
-    fn either(&mut self, sides: impl Iterator<Item = String>, value: Value<'static>) {
+    fn either(&mut self, branches: impl Iterator<Item = String>, value: Value<'static>) {
         let parameter = self.bind("?", value);
-        self.sides = sides.map(|side| side.replace('?', &parameter)).collect();
+        self.sides = branches
+            .map(|branch| branch.replace('?', &parameter))
+            .collect();
         self.and(&self.sides.join(" OR "));
     }
 
-    /// The rows that can be on a page. No index orders an `OR`, so each side gives its newest
-    /// separately.
-    fn candidates(&self, key: &str, newest: &str) -> String {
+    /// Returns a `FROM` clause for the rows that can be on a page. No index can return the rows of
+    /// an `OR` in order, so each branch selects its newest rows separately.
+    fn candidates(&self, key: &str, page_clause: &str) -> String {
         if self.sides.is_empty() || self.rows.contains(" INDEXED BY ") {
             return self.rows.clone();
         }
 
-        let either = self.sides.join(" OR ");
-        let side = |side: &String| {
-            format!(
-                "SELECT * FROM (SELECT {key} FROM {} {newest}) AS side",
-                self.rows.replacen(&either, side, 1)
-            )
-        };
-        let sides: Vec<String> = self.sides.iter().map(side).collect();
+        let owner_condition = self.sides.join(" OR ");
+        let mut subqueries = Vec::new();
+        for branch in &self.sides {
+            let branch_rows = self.rows.replacen(&owner_condition, branch, 1);
+            subqueries.push(format!(
+                "SELECT * FROM (SELECT {key} FROM {branch_rows} {page_clause}) AS side"
+            ));
+        }
+
         format!(
             "{} WHERE {key} IN ({})",
             self.tables,
-            sides.join(" UNION ALL ")
+            subqueries.join(" UNION ALL ")
         )
     }
 
-    /// Applies the search text: to the condition `by_id` if it is an id, otherwise to these
-    /// columns.
+    /// Applies the filter's search text. If the text is an id, the condition `by_id` is used.
+    /// Otherwise one of `columns` must contain the text.
     pub fn search(&mut self, filter: &Filter, by_id: &str, columns: &[&str]) {
         match (filter.id(), &filter.text) {
             (Some(id), _) => self.with(by_id, Some(id)),
@@ -132,10 +144,12 @@ impl Select {
         }
     }
 
+    /// Adds a condition that compares the result of SQL's `lower` with `?`, for any capitalization
+    /// of `text`.
     pub fn with_any_case(&mut self, condition: &str, text: &str) {
         let condition = any(cases_of(text)
             .into_iter()
-            .map(|form| self.bind(condition, form)));
+            .map(|variant| self.bind(condition, variant)));
         self.and(&condition);
     }
 
@@ -144,7 +158,7 @@ impl Select {
             .await
     }
 
-    /// Reads a page in an order whose key does not fit into a cursor.
+    /// Reads a page by its offset. This is for sort orders whose key does not fit into a cursor.
     pub async fn page_by_offset(
         mut self,
         sql: &Sql<'_>,
@@ -154,6 +168,7 @@ impl Select {
         read: fn(&mut Row<'_>) -> Result<StoredRow, Failure>,
     ) -> Rows {
         let total = sql.count(&counting(&self.rows), &self.values).await?;
+
         let skipped = request.after.map_or(0, |_| place_after(request));
         let limit = self.bind("?", page_rows(request));
         let offset = self.bind("?", skipped);
@@ -161,6 +176,7 @@ impl Select {
             "SELECT {columns} FROM {} ORDER BY {order} LIMIT {limit} OFFSET {offset}",
             self.rows
         );
+
         let rows = sql.many(&list, &self.values, read).await?;
         Ok(page(rows, request.limit, total, |_| {
             place_bytes(skipped.unsigned_abs() + request.limit as u64)
@@ -176,24 +192,25 @@ impl Select {
         columns: &str,
         read: fn(&mut Row<'_>) -> Result<StoredRow, Failure>,
     ) -> Rows {
-        let (key, below) = match order {
+        let (key, upper_bound) = match order {
             Order::Id(key) => (key, self.bind("?", before(request))),
             Order::Seq(key) => (key, self.bind("?", place_after(request))),
         };
         let limit = self.bind("?", page_rows(request));
-        let newest = format!("AND {key} < {below} ORDER BY {key} DESC LIMIT {limit}");
+        let page_clause = format!("AND {key} < {upper_bound} ORDER BY {key} DESC LIMIT {limit}");
         let list = format!(
-            "SELECT {key}, {columns} FROM {} {newest}",
-            self.candidates(key, &newest)
+            "SELECT {key}, {columns} FROM {} {page_clause}",
+            self.candidates(key, &page_clause)
         );
 
-        let keyed = |row: &mut Row<'_>| match order {
+        let read_with_key = |row: &mut Row<'_>| match order {
             Order::Id(_) => Ok((row.take()?, read(row)?)),
             Order::Seq(_) => Ok((place_bytes(row.take()?), read(row)?)),
         };
-        let rows = sql.many_with(&list, &self.values, keyed).await?;
+        let rows = sql.many_with(&list, &self.values, read_with_key).await?;
 
-        // A search that finds little has scanned the table; counting would scan it again.
+        // If the first page holds all results, its length is the total. A search with few results
+        // has scanned the table, and counting would scan it again.
         let total = match request.after {
             None if rows.len() <= request.limit => rows.len() as u64,
             _ => {
@@ -211,13 +228,15 @@ impl Select {
     }
 }
 
-/// The items of a page of a list that is in memory, and that page without them.
+/// Paginates a list that is in memory. Returns the items on the requested page, and an empty
+/// [`Page`] with the total and the cursor, which the caller fills.
 pub fn page_of<T>(all: Vec<T>, request: &PageRequest) -> (Vec<T>, Page<StoredRow>) {
     let skipped = request
         .after
         .map_or(0, |_| place_after(request).unsigned_abs());
     let total = all.len() as u64;
     let end = skipped.saturating_add(request.limit as u64);
+
     let items = all
         .into_iter()
         .skip(usize::try_from(skipped).unwrap_or(usize::MAX))
@@ -232,8 +251,10 @@ pub fn page_of<T>(all: Vec<T>, request: &PageRequest) -> (Vec<T>, Page<StoredRow
     )
 }
 
-/// What SQL's `lower` may make of a text in any case. It may know only ASCII, so other letters are
-/// tried as typed, lower, upper and capitalised.
+/// Returns the strings that SQL's `lower` may produce from `text` in its various capitalizations.
+///
+/// `lower` may convert only ASCII letters. Other letters are therefore tried as typed, in lower
+/// case, in upper case and capitalised.
 pub fn cases_of(text: &str) -> BTreeSet<String> {
     let lower = text.to_lowercase();
     let capitalised = lower
@@ -244,7 +265,7 @@ pub fn cases_of(text: &str) -> BTreeSet<String> {
         .collect();
     BTreeSet::from(
         [text.to_owned(), text.to_uppercase(), capitalised, lower]
-            .map(|form| form.to_ascii_lowercase()),
+            .map(|variant| variant.to_ascii_lowercase()),
     )
 }
 

@@ -1,4 +1,4 @@
-//! The list of owners by their stored bytes.
+//! The console's list of users, ordered by the number of bytes that they store.
 
 use muster_actors::ports::store::AdminQuery;
 use muster_protocol::admin::stored::{StorageRow, StoredRow};

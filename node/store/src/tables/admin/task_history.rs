@@ -1,4 +1,5 @@
-//! The console's lists that reach into ended tasks. They find their rows as the API's lists do.
+//! Queries for the console's task lists that include ended tasks. They find their rows in the same
+//! way as the API's lists.
 
 use muster_actors::ports::store::{Page, PageRequest};
 use muster_protocol::admin::Filter;
@@ -7,14 +8,15 @@ use muster_protocol::base::ids::UserId;
 use super::select::cases_of;
 use crate::sql::pages::{before, page, page_rows};
 use crate::sql::{Decode, Dialect, Failure, Sql};
-use crate::tables::lists::tasks::TaskList;
 use crate::tables::lists::{Builder, List};
+use crate::tables::tasks::lists::TaskList;
 
-/// The numbers of tasks to search for one page of top-level tasks. The small window usually fills
-/// the page.
+/// How many tasks are searched for one page of top-level tasks. The larger window is used only if
+/// the smaller window does not fill the page.
 const TOP_LEVEL_WINDOWS: [u32; 2] = [500, 25_000];
 
-/// The tasks that match all of a filter but its status. Conditions call their table `tasks`.
+/// Returns a list builder for the tasks that match a filter, ignoring the filter's status. Further
+/// conditions can refer to the table as `tasks`.
 pub(super) async fn matching(
     sql: &Sql<'_>,
     mut tasks: TaskList,
@@ -23,15 +25,13 @@ pub(super) async fn matching(
     const IS_KNOWN: &str =
         "SELECT 1 FROM tasks WHERE id = ?1 UNION ALL SELECT 1 FROM hirings WHERE id = ?1";
     tasks.select(&filter.selection);
-    filter
-        .parent
-        .into_iter()
-        .for_each(|parent| tasks.of_parent(parent));
+    if let Some(parent) = filter.parent {
+        tasks.of_parent(parent);
+    }
+    if let Some(capability) = &filter.capability {
+        tasks.find_by_capability(capability);
+    }
 
-    filter
-        .capability
-        .iter()
-        .for_each(|capability| tasks.find_by_capability(capability));
     match (&filter.text, filter.id()) {
         // An end user's name may look like an id.
         (Some(text), Some(id)) if sql.exists(IS_KNOWN, &[id.into()]).await? => {
@@ -48,11 +48,11 @@ pub(super) async fn matching(
 
     let mut list = tasks.builder;
     if let Some(capability) = &filter.capability {
-        let forms: Vec<String> = cases_of(capability)
+        let variants: Vec<String> = cases_of(capability)
             .into_iter()
-            .map(|form| list.value(form))
+            .map(|variant| list.value(variant))
             .collect();
-        list.and(&format!("lower(capability) IN ({})", forms.join(", ")));
+        list.and(&format!("lower(capability) IN ({})", variants.join(", ")));
     }
 
     if filter.only_priced {
@@ -64,7 +64,7 @@ pub(super) async fn matching(
     Ok(list)
 }
 
-/// The ids of a page of a list that selects only `id`.
+/// Reads a page of a list that selects only the column `id`.
 pub(super) async fn ids(
     sql: &Sql<'_>,
     list: &List,
@@ -84,21 +84,30 @@ pub(super) async fn top_level_ids(
     user: Option<UserId>,
     request: &PageRequest,
 ) -> Result<Page<[u8; 16]>, Failure> {
-    let mut found = Page {
+    let mut result = Page {
         items: Vec::new(),
         total: 0,
         next: None,
     };
 
     for window in TOP_LEVEL_WINDOWS {
-        let mut submitted = Builder::new(sql.dialect(), "tasks", "id");
-        submitted.role("client_owner", user);
-        let oldest = uncounted_ids(sql, submitted.build("tasks", "id"), request, 1, window)
-            .await?
-            .pop();
+        // Find the oldest task in the window. There is none if the window covers all remaining
+        // tasks.
+        let mut submitted_tasks = Builder::new(sql.dialect(), "tasks", "id");
+        submitted_tasks.role("client_owner", user);
+        let window_end = uncounted_ids(
+            sql,
+            submitted_tasks.build("tasks", "id"),
+            request,
+            1,
+            window,
+        )
+        .await?
+        .pop();
+
         let ids = uncounted_ids(
             sql,
-            top_level(sql.dialect(), user, oldest),
+            top_level(sql.dialect(), user, window_end),
             request,
             page_rows(request),
             0,
@@ -106,16 +115,17 @@ pub(super) async fn top_level_ids(
         .await?;
 
         let total = ids.len().min(request.limit) as u64;
-        found = page(ids, request.limit, total, |id| *id);
-        if found.next.is_some() || oldest.is_none() {
+        result = page(ids, request.limit, total, |id| *id);
+        if result.next.is_some() || window_end.is_none() {
             break;
         }
-        found.next = oldest;
+        result.next = window_end;
     }
 
-    Ok(found)
+    Ok(result)
 }
 
+/// Builds the list of top-level tasks whose ids are not below `oldest`.
 fn top_level(dialect: Dialect, user: Option<UserId>, oldest: Option<[u8; 16]>) -> List {
     let mut list = Builder::new(dialect, "tasks", "id");
     if let Some(oldest) = oldest {

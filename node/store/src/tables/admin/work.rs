@@ -1,4 +1,9 @@
-//! Lists and counts of tasks, queues, messages and webhook deliveries.
+//! The console's lists and counts of tasks, queues, messages and webhook deliveries.
+//!
+//! In these queries, `t` is a row of `tasks`, and `w` is the task's queue entry in the table
+//! `work`. The entry's `phase` is `queued` while the task waits for a worker, `claimed` while a
+//! worker runs the task, `parked` while the task waits for something such as a child or an answer,
+//! and `limited` while a rule keeps the task from starting.
 
 use muster_actors::ports::store::{AdminQuery, Page, PageRequest, StoreError};
 use muster_protocol::admin::payment::TaskPayment;
@@ -19,8 +24,8 @@ use super::select::{Order, Select};
 use super::{Rows, task_history};
 use crate::sql::pages::{page_rows, place_after, place_bytes, whole};
 use crate::sql::{Failure, Row, Sql, Value, values};
-use crate::tables::lists::tasks::TaskList;
 use crate::tables::lists::{Builder, List};
+use crate::tables::tasks::lists::TaskList;
 use crate::tables::tasks::{damaged, selection};
 
 const OPEN: &str = "t.status IN ('pending', 'in_progress')";
@@ -28,12 +33,13 @@ const WAITING: &str = "w.phase = 'queued'";
 const LIMITED: &str = "w.phase = 'limited'";
 const RUNNING: &str = "w.phase = 'claimed'";
 const PARKED: &str = "w.phase = 'parked'";
-/// The condition that an open task is stuck. `?` is the time before which the task must have become
-/// available.
+/// The condition that an open task is stuck. Either the task's provider is gone, which the table
+/// `stalls` records, or the task has been ready to run since before the time `?`.
 const STUCK: &str = "EXISTS (SELECT 1 FROM stalls s WHERE s.task = t.id AND s.provider = t.provider)
     OR t.status = 'pending' AND t.updated_at < ? AND NOT EXISTS (
         SELECT 1 FROM work w WHERE w.id = t.id AND (w.phase IN ('parked', 'held', 'limited') OR w.available_at >= ?))";
-/// SQLite reads a whole value to take a part of it, so a very large input is left out.
+/// The first characters of a task's input. SQLite reads the entire value to take a substring, so a
+/// very large input is skipped.
 const INPUT_BEGINNING: &str =
     "CASE WHEN octet_length(t.input) <= 1048576 THEN substr(t.input, 1, 1000) ELSE '' END";
 const PREVIEW_CHARS: usize = 80;
@@ -53,7 +59,7 @@ fn open_tasks(filter: &Filter) -> Select {
     select
 }
 
-/// The open tasks that match all of a filter but its status.
+/// Selects the open tasks that match a filter, ignoring the filter's status.
 fn matching_open_tasks(filter: &Filter) -> Select {
     let mut select = open_tasks(filter);
     if let Some(text) = &filter.text {
@@ -75,9 +81,10 @@ fn matching_open_tasks(filter: &Filter) -> Select {
 
     let conditions =
         selection::conditions("t", &filter.selection, &mut |value| select.bind("?", value));
-    conditions
-        .iter()
-        .for_each(|condition| select.and(condition));
+    for condition in &conditions {
+        select.and(condition);
+    }
+
     select
 }
 
@@ -127,19 +134,16 @@ async fn any_tasks(sql: &Sql<'_>, query: &AdminQuery, mut tasks: TaskList) -> Ro
 
     let mut select = Select::from("tasks t");
     select.with("t.id = ANY(?)", Some(Value::Ids(ids)));
+    // The ids are already those of the requested page, so the cursor must not apply again.
+    let first_page = PageRequest {
+        after: None,
+        ..query.page
+    };
+    let rows = task_rows(sql, select, query, &first_page).await?;
     Ok(Page {
         total,
         next,
-        ..task_rows(
-            sql,
-            select,
-            query,
-            &PageRequest {
-                after: None,
-                ..query.page
-            },
-        )
-        .await?
+        ..rows
     })
 }
 
@@ -194,11 +198,13 @@ fn read_task_row(row: &mut Row<'_>) -> Result<StoredRow, Failure> {
     })))
 }
 
-/// In alphabetical order. A capability does not fit into a cursor, which therefore holds an offset.
+/// Returns a page of the queues, in alphabetical order. A capability's name does not fit into a
+/// cursor, so the cursor holds an offset.
 pub async fn queues(sql: &Sql<'_>, query: &AdminQuery) -> Rows {
     let mut select = open_tasks(&query.filter);
     select.and("w.id IS NOT NULL");
     select.search(&query.filter, "t.id = ?", &["t.capability"]);
+
     let skipped = query.page.after.map_or(0, |_| place_after(&query.page));
     let limit = select.bind("?", page_rows(&query.page));
     let offset = select.bind("?", skipped);
@@ -234,6 +240,8 @@ pub async fn queues(sql: &Sql<'_>, query: &AdminQuery) -> Rows {
     })
 }
 
+/// Returns the queues that have stuck tasks, or that have waiting tasks but no running task. The
+/// `limit` is divided equally among the owners.
 pub async fn troubled_queues(
     sql: &Sql<'_>,
     stuck_before: Timestamp,
@@ -269,19 +277,21 @@ pub async fn troubled_queues(
     sql.many(&list, &tasks.values, read).await
 }
 
+/// Returns the capabilities that have queued or running tasks, with their load. They are followed
+/// by the capabilities of active agents, with a load of zero.
 pub async fn capability_loads(sql: &Sql<'_>, limit: usize) -> Result<Vec<(String, Load)>, Failure> {
     const OF_AGENTS: &str =
         "SELECT coalesce(nullif(folded, ''), lower(capability)), 0::bigint, 0::bigint
         FROM agent_capabilities JOIN agents ON agents.id = agent WHERE status = 'active'
         GROUP BY 1 ORDER BY count(owner) = 0, 1 LIMIT ?1";
-    let of_tasks = format!(
+    let from_tasks = format!(
         "SELECT lower(t.capability), count(*) FILTER (WHERE {WAITING}), count(*) FILTER (WHERE {RUNNING})
         FROM {} AND ({WAITING} OR {RUNNING}) GROUP BY 1 ORDER BY count(t.client_owner) = 0, count(*) DESC, 1 LIMIT ?1",
         open_tasks(&Filter::all(None)).rows
     );
 
     let limit = whole(limit);
-    let mut loads = sql.many(&of_tasks, &values![limit], read_load).await?;
+    let mut loads = sql.many(&from_tasks, &values![limit], read_load).await?;
     loads.extend(sql.many(OF_AGENTS, &values![limit], read_load).await?);
     Ok(loads)
 }
@@ -297,6 +307,7 @@ fn read_load(row: &mut Row<'_>) -> Result<(String, Load), Failure> {
 }
 
 fn select_messages(filter: &Filter, status: Option<&str>) -> Select {
+    // The column `lost` repeats the status of a message that failed, was rejected or expired.
     let (table, condition) = match status {
         Some("waiting" | "queued") => ("messages m INDEXED BY messages_open", "m.open = true"),
         Some("dead_letter" | "failed") => (
@@ -305,6 +316,7 @@ fn select_messages(filter: &Filter, status: Option<&str>) -> Select {
         ),
         _ => ("messages m", "true"),
     };
+
     let mut select = Select::from(table);
     select.and(condition);
     select.with(
@@ -325,14 +337,13 @@ pub async fn messages(sql: &Sql<'_>, query: &AdminQuery) -> Rows {
         agent,
         ..
     } = &query.filter;
-    if status.is_some() || text.is_some() || (user.is_none() && agent.is_none()) {
-        return message_rows(
-            sql,
-            select_messages(&query.filter, status.as_deref()),
-            query,
-            &query.page,
-        )
-        .await;
+
+    // The list builder is only needed to find all messages of a user or agent by their indexes.
+    let is_filtered_only_by_party =
+        status.is_none() && text.is_none() && (user.is_some() || agent.is_some());
+    if !is_filtered_only_by_party {
+        let select = select_messages(&query.filter, status.as_deref());
+        return message_rows(sql, select, query, &query.page).await;
     }
 
     let mut list = Builder::new(sql.dialect(), "messages", "seq");
@@ -350,27 +361,17 @@ pub async fn messages(sql: &Sql<'_>, query: &AdminQuery) -> Rows {
         0_u8
     ]);
 
+    let ids = sql.many(&listing, &values, |row| row.take()).await?;
     let mut select = Select::from("messages m");
-    select.with(
-        "m.id = ANY(?)",
-        Some(Value::Ids(
-            sql.many(&listing, &values, |row| row.take()).await?,
-        )),
-    );
+    select.with("m.id = ANY(?)", Some(Value::Ids(ids)));
 
-    Ok(Page {
-        total,
-        ..message_rows(
-            sql,
-            select,
-            query,
-            &PageRequest {
-                after: None,
-                ..query.page
-            },
-        )
-        .await?
-    })
+    // The ids are already those of the requested page, so the cursor must not apply again.
+    let first_page = PageRequest {
+        after: None,
+        ..query.page
+    };
+    let rows = message_rows(sql, select, query, &first_page).await?;
+    Ok(Page { total, ..rows })
 }
 
 async fn message_rows(
@@ -412,6 +413,7 @@ pub async fn webhooks(sql: &Sql<'_>, query: &AdminQuery) -> Rows {
         &format!("{WEBHOOK_STATUS} = ?"),
         query.filter.status.clone(),
     );
+
     let columns = format!(
         "h.id, h.agent, h.user_id, h.url, {WEBHOOK_STATUS}, (SELECT count(*) FROM deliveries WHERE webhook = h.id)"
     );
@@ -430,6 +432,7 @@ pub async fn webhooks(sql: &Sql<'_>, query: &AdminQuery) -> Rows {
     let mut page = select
         .page(sql, Order::Id("h.id"), &query.page, &columns, read)
         .await?;
+
     let attempts = "SELECT event, at, status, error, duration_ms, outcome FROM delivery_attempts
         WHERE webhook = ?1 ORDER BY number DESC LIMIT 5";
     let read = |row: &mut Row<'_>| {
@@ -451,6 +454,7 @@ pub async fn webhooks(sql: &Sql<'_>, query: &AdminQuery) -> Rows {
     Ok(page)
 }
 
+/// Counts the unfinished tasks, messages and webhook deliveries of one user, or of all users.
 pub async fn backlog(
     sql: &Sql<'_>,
     user: Option<UserId>,
@@ -458,10 +462,11 @@ pub async fn backlog(
     now: Timestamp,
 ) -> Result<Backlog, Failure> {
     let filter = Filter::all(user);
-    let mut due = Select::from("webhooks h JOIN deliveries d ON d.webhook = h.id");
-    due.belonging(&filter, &["h.user_id"], &["h.agent"]);
-    due.with("h.disabled_at IS NULL AND d.due_at <= ?", Some(now));
-    let webhooks_due = due.count(sql).await?;
+    let mut due_deliveries = Select::from("webhooks h JOIN deliveries d ON d.webhook = h.id");
+    due_deliveries.belonging(&filter, &["h.user_id"], &["h.agent"]);
+    due_deliveries.with("h.disabled_at IS NULL AND d.due_at <= ?", Some(now));
+
+    let webhooks_due = due_deliveries.count(sql).await?;
     let messages_waiting = select_messages(&filter, Some("waiting")).count(sql).await?;
     let dead_letters = select_messages(&filter, Some("dead_letter"))
         .count(sql)
@@ -469,6 +474,7 @@ pub async fn backlog(
 
     let mut tasks = open_tasks(&filter);
     let stuck = tasks.bind(STUCK, stuck_before);
+
     let counts = format!(
         "SELECT count(*) FILTER (WHERE t.status = 'pending'), count(*) FILTER (WHERE t.status = 'in_progress'),
             count(*) FILTER (WHERE {WAITING}), count(*) FILTER (WHERE {PARKED}), count(*) FILTER (WHERE {stuck}),
@@ -490,6 +496,7 @@ pub async fn backlog(
             webhooks_due,
         })
     };
+
     Ok(sql
         .many_with(&counts, &tasks.values, read)
         .await?

@@ -1,10 +1,10 @@
-//! What a batch of the queues reads and writes of conversations.
+//! Reads and writes conversations for a batch, which is one queue transaction that changes many
+//! jobs (queued tasks). A turn is a task that belongs to a conversation.
 
 use std::collections::{BTreeMap, HashSet};
 
 use futures_util::future::try_join;
 use muster_protocol::base::ids::{ConversationId, TaskId};
-use muster_protocol::conversations::conversation::Conversation;
 use muster_protocol::conversations::steering::SteeredTurn;
 use muster_protocol::money::ledger::Account;
 use muster_protocol::queues::batch::{Batch, ConversationChanges};
@@ -13,12 +13,14 @@ use muster_protocol::tasks::lifecycle::job::Job;
 
 use super::{INSERT, UPDATE, count, history, inserted, removal, select, updated, versions};
 use crate::sql::{Failure, Sql, Value, Writes, values};
+use crate::tables::money::ledger;
+use crate::tables::row_counts;
 use crate::tables::tasks::notes;
 use crate::tables::tasks::reads;
-use crate::tables::{ledger, row_counts, streams};
+use crate::tables::tasks::stream_output;
 
-/// Locks the conversations of these jobs and of the batch's new turns, and reads what placing those
-/// takes.
+/// Locks the conversations of these jobs and of the batch's new turns. Also reads the data that is
+/// needed to decide where each new turn goes.
 pub async fn read(
     sql: &Sql<'_>,
     batch: &Batch,
@@ -26,45 +28,49 @@ pub async fn read(
     relations: &mut Relations,
 ) -> Result<(), Failure> {
     let turns = &batch.new_turns;
-    let of_jobs = jobs
+    let job_conversations = jobs
         .iter()
         .filter_map(|job| job.record()?.links.conversation);
-    let ids = of_jobs
+    let ids = job_conversations
         .chain(turns.iter().map(|turn| turn.conversation.id))
         .collect();
     add_locked(sql, "id = ANY(?1) ORDER BY id FOR UPDATE", ids, relations).await?;
 
-    let (stored, new): (Vec<_>, Vec<_>) = turns
+    let (turns_of_existing, turns_of_new): (Vec<_>, Vec<_>) = turns
         .iter()
         .partition(|turn| relations.conversations.contains_key(&turn.conversation.id));
-    let mut open = Vec::new();
-    for turn in &stored {
-        let conversation = relations.conversations.get(&turn.conversation.id);
-        let matters = |found: &&Conversation| {
-            found.is_nearly_full(&batch.limits) || turn.previous.is_some() && found.open.len() > 1
+
+    // An instruction is a turn whose message only the worker sees. It matters which open turns are
+    // instructions if the conversation is nearly full, or if the new turn may replace open turns.
+    let mut open_turn_ids = Vec::new();
+    for turn in &turns_of_existing {
+        let Some(conversation) = relations.conversations.get(&turn.conversation.id) else {
+            continue;
         };
-        open.extend(
-            conversation
-                .filter(matters)
-                .into_iter()
-                .flat_map(|found| found.open.iter().copied()),
-        );
+        let may_replace_turns = turn.previous.is_some() && conversation.open.len() > 1;
+        if conversation.is_nearly_full(&batch.limits) || may_replace_turns {
+            open_turn_ids.extend(conversation.open.iter().copied());
+        }
     }
 
-    if !open.is_empty() {
-        let instructions = history::instructions_among(sql, open).await?;
+    if !open_turn_ids.is_empty() {
+        let instructions = history::instructions_among(sql, open_turn_ids).await?;
         relations.open_instructions.extend(instructions);
     }
 
-    let keys: Vec<_> = stored.iter().filter_map(|turn| turn.key).collect();
-    let previous: Vec<_> = stored
+    // Read the turns that have the same idempotency key as a new turn, or that a new turn follows.
+    let keys: Vec<_> = turns_of_existing
+        .iter()
+        .filter_map(|turn| turn.key)
+        .collect();
+    let previous_turn_ids: Vec<_> = turns_of_existing
         .iter()
         .filter_map(|turn| Some(*turn.previous??.as_bytes()))
         .collect();
 
     for (condition, ids) in [
         ("key = ANY(?1) AND key IS NOT NULL", keys),
-        ("task = ANY(?1)", previous),
+        ("task = ANY(?1)", previous_turn_ids),
     ] {
         if !ids.is_empty() {
             relations
@@ -73,23 +79,31 @@ pub async fn read(
         }
     }
 
-    let owners: HashSet<[u8; 16]> = new
+    // A new conversation needs its owner's conversation count and its starting version.
+    let owners: HashSet<[u8; 16]> = turns_of_new
         .iter()
         .flat_map(|turn| turn.conversation.owner.counted_as())
         .collect();
-    let mut counting = Vec::new();
+    let mut count_queries = Vec::new();
     for owner in &owners {
-        counting.push(row_counts::of(sql, row_counts::CONVERSATIONS, owner));
+        count_queries.push(row_counts::of(sql, row_counts::CONVERSATIONS, owner));
     }
 
-    let bases = versions::bases(sql, new.iter().map(|turn| turn.conversation.id).collect());
-    let (counts, base_versions) = try_join(sql.pipelined(counting), bases).await?;
+    let bases = versions::bases(
+        sql,
+        turns_of_new
+            .iter()
+            .map(|turn| turn.conversation.id)
+            .collect(),
+    );
+    let (counts, base_versions) = try_join(sql.pipelined(count_queries), bases).await?;
     relations.counts = owners.into_iter().zip(counts).collect();
     relations.base_versions = base_versions;
     Ok(())
 }
 
-/// For the turns that a scan has found. It has locked their tasks already, and so must not wait.
+/// Locks those of the conversations that are free. The caller has already locked their turns, which
+/// is against the lock order, so waiting could cause a deadlock.
 pub async fn try_lock(
     sql: &Sql<'_>,
     ids: Vec<ConversationId>,
@@ -130,12 +144,14 @@ async fn add_locked(
     Ok(())
 }
 
+/// Reads a turn together with its output and its steering messages, which are the extra
+/// instructions that were sent while it ran.
 pub async fn steered_turn(sql: &Sql<'_>, id: TaskId) -> Result<SteeredTurn, Failure> {
-    streams::lock(sql, id).await?;
+    stream_output::lock(sql, id).await?;
     let task = reads::task(sql, id).await?;
     Ok(SteeredTurn {
         notes: notes::with_predecessors(sql, &task).await?,
-        parts: streams::fold(sql, id).await?.into_parts(),
+        parts: stream_output::fold(sql, id).await?.into_parts(),
         balance: ledger::balance(sql, Account::Agent(task.client))
             .await?
             .available,
@@ -143,7 +159,8 @@ pub async fn steered_turn(sql: &Sql<'_>, id: TaskId) -> Result<SteeredTurn, Fail
     })
 }
 
-/// Fails with `AlreadyExists` if another transaction has just created one of the new conversations.
+/// Writes a batch's changes to conversations. Fails with `AlreadyExists` if another transaction has
+/// just created one of the new conversations.
 pub async fn write(sql: &Sql<'_>, changes: &ConversationChanges) -> Result<(), Failure> {
     let mut versions: BTreeMap<TaskId, u64> = changes
         .turns
@@ -151,6 +168,7 @@ pub async fn write(sql: &Sql<'_>, changes: &ConversationChanges) -> Result<(), F
         .map(|change| (change.task, change.version))
         .collect();
 
+    // A new turn is inserted with its version, and needs no update.
     for turn in &changes.new_turns {
         versions.remove(&turn.position.task);
     }

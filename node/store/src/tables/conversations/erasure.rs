@@ -1,5 +1,6 @@
-//! Deletes conversations: marks them at once, and erases their tasks a few at a time. Their rows
-//! stay, for the ledger.
+//! Deletes conversations in two stages. A conversation is marked as deleted immediately, and the
+//! content of its tasks is then erased a few tasks at a time. The tasks' rows remain, because the
+//! ledger refers to them.
 
 use muster_actors::ports::store::{ErasedTasks, Locks};
 use muster_protocol::base::ids::{ConversationId, TaskId};
@@ -11,17 +12,19 @@ use muster_protocol::tasks::record::Task;
 
 use super::{UPDATE, count, lock, select, updated, versions};
 use crate::catalog::{self, Erased, OnConversationErasure};
-use crate::sql::{Dialect, Failure, Sql, Value, values};
+use crate::sql::{Dialect, Failure, Row, Sql, Value, values};
 use crate::tables::erasure::tasks::{self, DOCUMENT_KIB};
-use crate::tables::stream_expiry::{self, CHUNK_COUNT};
+use crate::tables::tasks::chunk_deletion::{self, CHUNK_COUNT};
 use crate::tables::tasks::columns::{WITHOUT_INPUT, read_task};
 
-/// Chunks that one transaction deletes.
+/// The maximum number of output chunks that one transaction deletes.
 const CHUNKS_MAX: usize = 2_000;
-/// Documents that one transaction deletes, unless a single task has more.
+/// The maximum total size of the JSON documents that one transaction deletes. A single task may
+/// exceed it.
 const DOCUMENT_KIB_MAX: usize = 8_192;
 
-/// Tasks that one transaction erases. All writes to the embedded store wait for it.
+/// Returns how many tasks one transaction erases. The limit is low for SQLite, where all other
+/// writes wait for the transaction.
 const fn tasks_max(dialect: Dialect) -> usize {
     match dialect {
         Dialect::Sqlite => 32,
@@ -29,23 +32,26 @@ const fn tasks_max(dialect: Dialect) -> usize {
     }
 }
 
-/// The lowest id of a turn that was added at this time.
+/// Returns the lowest id that a task created at this time can have.
 fn first_id_at(time: Timestamp) -> TaskId {
     TaskId::new(time, [0; 10])
 }
 
+/// Lists the conversations that are marked as deleted, and those that have been idle since
+/// `idle_since`.
 pub async fn due(
     sql: &Sql<'_>,
     idle_since: Timestamp,
     limit: usize,
 ) -> Result<Vec<ConversationId>, Failure> {
-    let list = "SELECT * FROM (SELECT id FROM conversations WHERE is_deleted = true ORDER BY id LIMIT ?2) AS marked UNION ALL
+    let query = "SELECT * FROM (SELECT id FROM conversations WHERE is_deleted = true ORDER BY id LIMIT ?2) AS marked UNION ALL
         SELECT * FROM (SELECT id FROM conversations WHERE is_deleted = false AND last_turn < ?1 AND open_turns = '[]'
             AND NOT EXISTS (SELECT 1 FROM tasks WHERE conversation = conversations.id AND parent IS NOT NULL AND ended_at IS NULL)
             ORDER BY last_turn LIMIT ?2) AS idle";
-    // Each transaction that erases some of their tasks looks at all of these conversations.
+    // The list is kept short, because every erasure transaction locks all of the listed
+    // conversations.
     let limit = limit.min(8 * tasks_max(sql.dialect()));
-    sql.many(list, &values![first_id_at(idle_since), limit], |row| {
+    sql.many(query, &values![first_id_at(idle_since), limit], |row| {
         row.take()
     })
     .await
@@ -58,8 +64,8 @@ pub async fn mark(sql: &Sql<'_>, id: ConversationId) -> Result<Conversation, Fai
     Ok(conversation)
 }
 
-/// Marks those of the conversations that are still idle, unless they are locked. Also returns those
-/// that were marked before.
+/// Marks the conversations that are still idle as deleted, and skips those that are locked. Returns
+/// the marked conversations, including those that were already marked.
 pub async fn mark_idle(
     sql: &Sql<'_>,
     ids: &[ConversationId],
@@ -67,14 +73,19 @@ pub async fn mark_idle(
 ) -> Result<Vec<Conversation>, Failure> {
     let ids = [Value::ids(ids.iter().copied())];
     let mut found = select(sql, "id = ANY(?1) FOR UPDATE SKIP LOCKED", &ids).await?;
-    // A turn or the retry of a child may have come since a conversation was found idle.
+
+    // A conversation may have received a new turn, or the retry of a child task, since it was found
+    // to be idle.
     let query = "SELECT conversation FROM tasks WHERE conversation = ANY(?1) AND parent IS NOT NULL AND ended_at IS NULL";
     let with_open_child: Vec<ConversationId> = sql.many(query, &ids, |row| row.take()).await?;
-    found.retain(|one| {
-        one.is_deleted
-            || one.last_turn < first_id_at(idle_since) && !with_open_child.contains(&one.id)
+    found.retain(|conversation| {
+        let is_idle = conversation.last_turn < first_id_at(idle_since)
+            && !with_open_child.contains(&conversation.id);
+        conversation.is_deleted || is_idle
     });
-    mark_locked(sql, &mut found).await.map(|()| found)
+
+    mark_locked(sql, &mut found).await?;
+    Ok(found)
 }
 
 async fn mark_locked(sql: &Sql<'_>, conversations: &mut [Conversation]) -> Result<(), Failure> {
@@ -92,6 +103,15 @@ async fn mark_locked(sql: &Sql<'_>, conversations: &mut [Conversation]) -> Resul
     count(sql, &marked, -1).await
 }
 
+/// A task to erase, with the amounts of data that erasing it deletes.
+struct TaskToErase {
+    task: Task,
+    chunk_count: usize,
+    document_kib: usize,
+}
+
+/// Erases a bounded number of the tasks of deleted conversations, and removes the conversations
+/// that have no tasks left. Returns `None` if there was nothing that this call could work on.
 pub async fn erase_some(
     sql: &Sql<'_>,
     ids: &[ConversationId],
@@ -119,75 +139,79 @@ pub async fn erase_some(
         *WITHOUT_INPUT
     );
 
-    let asked = [Value::ids(ids), tasks_max(sql.dialect()).into()];
-    let mut found: Vec<(Task, usize, usize)> = sql
-        .many(&list, &asked, |row| {
-            Ok((read_task(row)?, row.take()?, row.take()?))
+    let params = [Value::ids(ids), tasks_max(sql.dialect()).into()];
+    let read_candidate = |row: &mut Row<'_>| {
+        Ok(TaskToErase {
+            task: read_task(row)?,
+            chunk_count: row.take()?,
+            document_kib: row.take()?,
         })
-        .await?;
+    };
+    let mut candidates = sql.many(&list, &params, read_candidate).await?;
 
     if locks == Locks::Skip {
-        let free = tasks::try_lock(sql, found.iter().map(|(task, ..)| task.id).collect()).await?;
-        found.retain(|(task, ..)| free.contains(&task.id));
+        let candidate_ids = candidates
+            .iter()
+            .map(|candidate| candidate.task.id)
+            .collect();
+        let locked_ids = tasks::try_lock(sql, candidate_ids).await?;
+        candidates.retain(|candidate| locked_ids.contains(&candidate.task.id));
     }
 
-    let is_done = found.is_empty() && locks == Locks::Skip;
-    let (mut ended, open): (Vec<_>, Vec<_>) = found
+    let is_done = candidates.is_empty() && locks == Locks::Skip;
+    let (mut ended, open): (Vec<_>, Vec<_>) = candidates
         .into_iter()
-        .partition(|(task, ..)| task.status.is_final());
-    let documents: Vec<_> = ended.iter().map(|(task, _, kib)| (task.id, *kib)).collect();
-    ended.truncate(
-        stream_expiry::first_within(&documents, DOCUMENT_KIB_MAX)
-            .0
-            .len()
-            .max(1),
-    );
+        .partition(|candidate| candidate.task.status.is_final());
 
-    let sizes: Vec<_> = ended
+    // Keep only as many ended tasks as fit within the limits of one transaction.
+    let document_sizes: Vec<_> = ended
         .iter()
-        .map(|(task, chunks, _)| (task.id, *chunks))
+        .map(|candidate| (candidate.task.id, candidate.document_kib))
         .collect();
-    let (erased, _) = stream_expiry::first_within(&sizes, CHUNKS_MAX);
+    let (fitting_ids, _) = chunk_deletion::first_within(&document_sizes, DOCUMENT_KIB_MAX);
+    ended.truncate(fitting_ids.len().max(1));
+
+    let chunk_counts: Vec<_> = ended
+        .iter()
+        .map(|candidate| (candidate.task.id, candidate.chunk_count))
+        .collect();
+    let (erased, _) = chunk_deletion::first_within(&chunk_counts, CHUNKS_MAX);
     ended.truncate(erased.len());
-    match sizes.first() {
-        Some((long, _)) if erased.is_empty() => {
-            _ = Box::pin(stream_expiry::drop_chunks(sql, *long, CHUNKS_MAX)).await?
-        }
-        Some(_) => {
-            Box::pin(erase(
-                sql,
-                ended.into_iter().map(|(task, ..)| task).collect(),
-            ))
-            .await?
-        }
-        None => {}
+
+    if !erased.is_empty() {
+        let ended_tasks = ended.into_iter().map(|candidate| candidate.task).collect();
+        Box::pin(erase(sql, ended_tasks)).await?;
+    } else if let Some((first_task, _)) = chunk_counts.first() {
+        // The first task alone has too many chunks, so delete only some of them for now.
+        Box::pin(chunk_deletion::drop_chunks(sql, *first_task, CHUNKS_MAX)).await?;
     }
 
     let delete = "DELETE FROM conversations WHERE id = ANY(?1)
         AND (SELECT 1 FROM turns WHERE conversation = conversations.id LIMIT 1) IS NULL
         AND (SELECT 1 FROM tasks WHERE conversation = conversations.id AND parent IS NOT NULL LIMIT 1) IS NULL RETURNING id, version";
-    versions::note_deleted(
-        sql,
-        sql.many(delete, &asked[..1], |row| Ok((row.take()?, row.take()?)))
-            .await?,
-    )
-    .await?;
+    let deleted = sql
+        .many(delete, &params[..1], |row| Ok((row.take()?, row.take()?)))
+        .await?;
+    versions::note_deleted(sql, deleted).await?;
 
     Ok((!is_done).then(|| ErasedTasks {
         erased,
-        open: open.into_iter().map(|(task, ..)| task.id).collect(),
+        open: open
+            .into_iter()
+            .map(|candidate| candidate.task.id)
+            .collect(),
     }))
 }
 
 async fn erase(sql: &Sql<'_>, mut ended: Vec<Task>) -> Result<(), Failure> {
     let ids: Vec<TaskId> = ended.iter().map(|task| task.id).collect();
     tasks::lock(sql, &ids).await?;
-    stream_expiry::drop_streams(sql, &ids).await?;
+    chunk_deletion::drop_streams(sql, &ids).await?;
     tasks::erase_copies(sql, &ids).await?;
     erase_related_rows(sql, &[Value::ids(ids)]).await?;
 
     for record in ended.iter_mut().filter_map(|task| task.queue.as_mut()) {
-        // The name may be used again, and the id with it.
+        // The link is removed because a new conversation with the same name would get the same id.
         record.links.conversation = None;
         record.waits.answered.clear();
         record.schedule = None;

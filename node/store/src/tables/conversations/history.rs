@@ -1,5 +1,10 @@
-//! The turns of conversations, and their folded output. Reading a path costs the same however long
-//! it is.
+//! Reads the history of conversations. Each *turn* (the task that answers one message) has a row in
+//! `turns` that points to the previous turn. A turn's *path* consists of the turn and all of its
+//! predecessors, and its *depth* is the length of that path. Reading the newest turns of a path
+//! costs the same however long the path is.
+//!
+//! A *fold* is a task's output chunks, combined into complete parts. Folds are saved in
+//! `turn_parts`, where they outlive the chunks.
 
 use std::sync::LazyLock;
 
@@ -18,16 +23,16 @@ use crate::damage::Damage;
 use crate::sql::pages::marks;
 use crate::sql::{Failure, Row, Sql, Value, values};
 use crate::tables::json_markers::TaskMarker;
-use crate::tables::streams;
 use crate::tables::tasks::columns::{WHOLE, WITHOUT_INPUT, read_task};
 use crate::tables::tasks::damaged::{self, LOST_PARTS};
 use crate::tables::tasks::reads;
+use crate::tables::tasks::stream_output;
 use crate::tables::tasks::{notes, retries};
 
 const COLUMNS: &str =
     "task, depth, conversation, previous, key, message_fingerprint, message_id, version";
 
-/// Takes [`inserted`].
+/// Inserts a turn. [`insert_values`] returns the parameters.
 pub(super) static INSERT: LazyLock<String> =
     LazyLock::new(|| format!("INSERT INTO turns ({COLUMNS}) VALUES ({})", marks(COLUMNS)));
 
@@ -72,6 +77,8 @@ pub(super) async fn entries(
     .await
 }
 
+/// Tries each way of identifying a turn in order, and returns the newest turn that matches the
+/// first successful one.
 pub(super) async fn find(
     sql: &Sql<'_>,
     id: ConversationId,
@@ -81,6 +88,8 @@ pub(super) async fn find(
         let found = match name {
             TurnName::Task(task) => entries(sql, "task = ?1", &values![*task]).await?,
             TurnName::After(previous) => {
+                // The index uses the conversation's id in place of a first turn's missing
+                // predecessor.
                 let after = previous.map_or(*id.as_bytes(), |previous| *previous.as_bytes());
                 entries(
                     sql,
@@ -112,8 +121,9 @@ pub(super) async fn find(
     Ok(None)
 }
 
-/// The turn `?1` and at most `?2` before it, with their distance from it. A subquery is one lookup
-/// by key whatever the statistics say, which a join is not.
+/// A `WITH` clause that defines `path`: the turn `?1` and at most `?2` of its predecessors, with
+/// their distance from it. It uses a subquery instead of a join, because a subquery is always one
+/// lookup by key, whatever the planner's statistics say.
 const PATH: &str = "WITH RECURSIVE path (id, distance) AS (SELECT ?1::uuid, 0::bigint UNION ALL
     SELECT (SELECT previous FROM turns WHERE task = path.id), distance + 1 FROM path WHERE id IS NOT NULL AND distance < ?2)";
 
@@ -126,18 +136,18 @@ async fn depth(sql: &Sql<'_>, conversation: ConversationId, task: TaskId) -> Res
         .depth)
 }
 
-/// How far `earlier` lies before the request's turn, which has the depth `total`. `NotFound` unless
-/// it is on that turn's path, or a cursor would lead a worker into other branches.
+/// Returns how many turns `earlier` lies before the requested turn. Fails with `NotFound` unless
+/// `earlier` is on that turn's path, so that a worker cannot use a cursor to read other branches.
 async fn distance(
     sql: &Sql<'_>,
     request: &HistoryRequest,
-    total: u32,
+    requested_depth: u32,
     earlier: TaskId,
 ) -> Result<u32, Failure> {
     if earlier == request.task {
         return Ok(0);
     }
-    let distance = total.saturating_sub(depth(sql, request.conversation, earlier).await?);
+    let distance = requested_depth.saturating_sub(depth(sql, request.conversation, earlier).await?);
     let on_path = format!("{PATH} SELECT 1 FROM path WHERE id = ?3");
     sql.one(&on_path, &values![request.task, distance, earlier], |_| {
         Ok(())
@@ -153,6 +163,7 @@ pub(super) async fn first_turn(sql: &Sql<'_>, task: TaskId) -> Result<TaskId, Fa
         .await
 }
 
+/// Reads a page of the requested turn's path, newest turn first.
 pub(super) async fn path(
     sql: &Sql<'_>,
     request: &HistoryRequest,
@@ -168,16 +179,18 @@ pub(super) async fn path(
 
     let newest = request.page.after.map_or(request.task, TaskId::from_bytes);
     let skipped = distance(sql, request, depth, newest).await?;
-    let older = total.checked_sub(skipped + 1).ok_or(StoreError::NotFound)? as usize;
-    let sizes = format!(
+    let older_count = total.checked_sub(skipped + 1).ok_or(StoreError::NotFound)? as usize;
+
+    // Read the sizes first, to choose a page without loading too much data.
+    let sizes_query = format!(
         "{PATH} SELECT id, (SELECT octet_length(input) + coalesce(octet_length(output), 0) FROM tasks WHERE tasks.id = path.id)
             + coalesce((SELECT octet_length(parts) FROM turn_parts WHERE task = path.id), 0)
         FROM path WHERE id IS NOT NULL ORDER BY distance"
     );
     let sizes: Vec<(TaskId, usize)> = sql
         .many(
-            &sizes,
-            &values![newest, request.page.limit.min(older)],
+            &sizes_query,
+            &values![newest, request.page.limit.min(older_count)],
             |row| Ok((row.take()?, row.take()?)),
         )
         .await?;
@@ -200,13 +213,14 @@ pub(super) async fn path(
     })
 }
 
-/// In the order of `ids`.
+/// Reads turns with their folds and siblings, in the order of `ids`. Siblings are the turns that
+/// follow the same predecessor.
 async fn turns(
     sql: &Sql<'_>,
     request: &HistoryRequest,
     ids: &[TaskId],
 ) -> Result<Vec<StoredTurn>, Failure> {
-    let list = format!(
+    let query = format!(
         "SELECT {}, (SELECT parts FROM turn_parts WHERE task = tasks.id AND ?2), (SELECT last_seq FROM turn_parts WHERE task = tasks.id),
             (SELECT previous FROM turns WHERE task = tasks.id)
         FROM tasks WHERE id = ANY(?1)",
@@ -222,7 +236,8 @@ async fn turns(
             .zip(row.take()?)
             .map(|(parts, last_seq)| Folded { parts, last_seq });
 
-        // The substitute for a damaged record lacks this link.
+        // The link is taken from `turns`, because the placeholder for a corrupt queue record lacks
+        // it.
         if let Some(record) = &mut task.queue {
             record.links.previous = row.take()?;
         }
@@ -236,14 +251,14 @@ async fn turns(
 
     let mut turns = sql
         .many(
-            &list,
+            &query,
             &[Value::ids(ids.iter().copied()), request.with_parts.into()],
             read,
         )
         .await?;
     turns.sort_by_cached_key(|turn| ids.iter().position(|id| *id == turn.task.id));
 
-    let follows = |turn: &StoredTurn| {
+    let predecessor_key = |turn: &StoredTurn| {
         let previous = turn
             .task
             .queue
@@ -254,18 +269,20 @@ async fn turns(
         })
     };
 
-    let list = "SELECT coalesce(previous, conversation), task FROM turns WHERE coalesce(previous, conversation) = ANY(?1)";
-    let wanted = [Value::Ids(turns.iter().map(follows).collect())];
+    let query = "SELECT coalesce(previous, conversation), task FROM turns WHERE coalesce(previous, conversation) = ANY(?1)";
+    let predecessor_keys = [Value::Ids(turns.iter().map(predecessor_key).collect())];
     let mut siblings: Vec<([u8; 16], TaskId)> = sql
-        .many(list, &wanted, |row| Ok((row.take()?, row.take()?)))
+        .many(query, &predecessor_keys, |row| {
+            Ok((row.take()?, row.take()?))
+        })
         .await?;
     siblings.sort_unstable();
 
     for turn in &mut turns {
-        let own = follows(turn);
+        let own_key = predecessor_key(turn);
         turn.siblings = siblings
             .iter()
-            .filter(|(after, _)| *after == own)
+            .filter(|(after, _)| *after == own_key)
             .map(|(_, task)| *task)
             .collect();
     }
@@ -273,15 +290,10 @@ async fn turns(
     Ok(turns)
 }
 
-/// Does nothing if the turn has its fold already, or was erased.
+/// Saves a turn's fold. Does nothing if the turn already has one, or has been erased.
 pub(super) async fn save_fold(sql: &Sql<'_>, task: TaskId, folded: &Folded) -> Result<(), Failure> {
-    if sql
-        .exists(
-            "SELECT 1 FROM turns WHERE task = ?1 FOR KEY SHARE",
-            &values![task],
-        )
-        .await?
-    {
+    let lock = "SELECT 1 FROM turns WHERE task = ?1 FOR KEY SHARE";
+    if sql.exists(lock, &values![task]).await? {
         insert_fold(sql, task, folded).await?;
     }
     Ok(())
@@ -295,16 +307,20 @@ async fn insert_fold(sql: &Sql<'_>, task: TaskId, folded: &Folded) -> Result<(),
 
 const CHILD_FOLD_BYTES_MAX: usize = 32 * 1024 * 1024;
 
-/// Folds that are in memory at once.
+/// The maximum number of folds that are in memory at once.
 const FOLDED_AT_ONCE: usize = 64;
 
-/// Folds the ended tasks whose chunks are about to be dropped, if they are turns that nobody has
-/// read, or children whose text is their result or is relayed, while their parent is open or can be
-/// retried.
+/// Saves the folds that are still needed for ended tasks whose chunks are about to be deleted. A
+/// fold is needed in two cases:
+///
+/// * The task is a turn that has no fold yet.
+/// * The task is a completed child whose parent is still open or can be retried, and the parent
+///   uses the child's stream, either as its result or to relay it.
 pub async fn preserve(sql: &Sql<'_>, ids: &[TaskId]) -> Result<(), Failure> {
-    // `preserve_one` checks the parsed record of each child.
+    // The query only preselects the children, and `save_fold_if_needed` checks their parsed
+    // records. An output of four bytes may be `null`, in which case the stream is the result.
     let may_wake_parent = TaskMarker::WakesParent.preselect("queue");
-    let needed = format!(
+    let query = format!(
         "SELECT {} FROM tasks t WHERE id = ANY(?1) AND (SELECT 1 FROM turn_parts WHERE task = t.id) IS NULL
          AND ((SELECT 1 FROM turns WHERE task = t.id) IS NOT NULL OR status = 'completed'
              AND (octet_length(output) = 4 OR {may_wake_parent})
@@ -312,11 +328,10 @@ pub async fn preserve(sql: &Sql<'_>, ids: &[TaskId]) -> Result<(), Failure> {
         *WITHOUT_INPUT
     );
 
-    for tasks in sql
-        .many(&needed, &[Value::ids(ids.iter().copied())], read_task)
-        .await?
-        .chunks(FOLDED_AT_ONCE)
-    {
+    let candidates = sql
+        .many(&query, &[Value::ids(ids.iter().copied())], read_task)
+        .await?;
+    for tasks in candidates.chunks(FOLDED_AT_ONCE) {
         let mut folds = Vec::new();
         for task in tasks {
             folds.push(preserve_one(sql, task));
@@ -330,38 +345,43 @@ pub async fn preserve(sql: &Sql<'_>, ids: &[TaskId]) -> Result<(), Failure> {
 async fn preserve_one(sql: &Sql<'_>, task: &Task) -> Result<(), Failure> {
     let id = task.id;
     if task.turn_of().is_some() {
-        let mut fold = streams::fold(sql, id).await?;
+        let mut fold = stream_output::fold(sql, id).await?;
         if steering::keeps_untaken(task) {
             steering::add_untaken(&mut fold, task, &notes::notes(sql, id).await?);
         }
         return save_fold(sql, id, &Folded::of_ended(fold, task)).await;
     }
 
-    // Only the output of turns is bounded when it is written.
+    // A child's output needs a size limit here, because only the output of turns is limited when it
+    // is written.
     let mut fold = Fold::default();
     let add = |chunk: &Chunk| {
         if fold.bytes <= CHILD_FOLD_BYTES_MAX {
             fold.add(chunk);
         }
     };
-    streams::each_chunk(sql, id, add).await?;
+    stream_output::each_chunk(sql, id, add).await?;
 
     let is_relayed = task
         .queue
         .as_ref()
         .is_some_and(|record| record.wakes_parent);
-    if fold.bytes > CHILD_FOLD_BYTES_MAX || task.output != Some(Json::null()) && !is_relayed {
+    let is_needed = is_relayed || task.output == Some(Json::null());
+    if fold.bytes > CHILD_FOLD_BYTES_MAX || !is_needed {
         return Ok(());
     }
     insert_fold(sql, id, &Folded::of_ended(fold, task)).await
 }
 
-/// A year of daily digests.
+/// The maximum number of turns to search for a user's turn. It allows for a year of daily scheduled
+/// instructions.
 const INSTRUCTIONS_PASSED_MAX: usize = 400;
 
+/// Returns the newest turn on this task's path that is not an instruction (a turn whose message
+/// only the worker sees).
 pub(super) async fn last_user_turn(sql: &Sql<'_>, task: TaskId) -> Result<Option<Task>, Failure> {
-    // The text search only ends the walk early. A question may contain the same word, so the parsed
-    // record decides.
+    // The text search only decides when the query stops. Users' text can match it by accident, so
+    // the parsed record decides which turn is returned.
     let query = format!(
         "WITH RECURSIVE path (id, distance) AS (SELECT ?1::uuid, 1::bigint UNION ALL
         SELECT (SELECT previous FROM turns WHERE task = path.id), distance + 1 FROM path
@@ -377,13 +397,10 @@ pub(super) async fn last_user_turn(sql: &Sql<'_>, task: TaskId) -> Result<Option
             .then_some(id))
     };
 
-    match sql
+    let turn_ids = sql
         .many(&query, &values![task, INSTRUCTIONS_PASSED_MAX], read)
-        .await?
-        .into_iter()
-        .flatten()
-        .next()
-    {
+        .await?;
+    match turn_ids.into_iter().flatten().next() {
         Some(id) => reads::without_input(sql, id).await.map(Some),
         None => Ok(None),
     }
@@ -409,12 +426,15 @@ pub(super) async fn instructions_among(
     Ok(rows.into_iter().flatten().collect())
 }
 
+/// Returns the turn that follows `turn` (or a retry of the same task) on the current branch, but
+/// only if one of the later turns is an instruction or an automatic follow-up. A user cannot send
+/// such turns again, so they must be kept when `turn` is retried.
 pub(super) async fn first_follower(
     sql: &Sql<'_>,
     turn: TaskId,
     head: Position,
 ) -> Result<Option<TaskId>, Failure> {
-    let own = entries(sql, "task = ?1", &values![turn])
+    let turn_entry = entries(sql, "task = ?1", &values![turn])
         .await?
         .pop()
         .ok_or(StoreError::NotFound)?;
@@ -431,18 +451,22 @@ pub(super) async fn first_follower(
         Ok((id, is_instruction || is_follow_up))
     };
 
-    let distance = head.depth.saturating_sub(own.position.depth);
+    let distance = head.depth.saturating_sub(turn_entry.position.depth);
     let path = sql
         .many(&query, &values![head.task, distance], read_turn)
         .await?;
-    let [(beside, _), (first, _), ..] = path[..] else {
+
+    // The path starts with the current branch's turn at the same depth as `turn`.
+    let [(turn_on_branch, _), (follower, _), ..] = path[..] else {
         return Ok(None);
     };
 
-    let has_unrepeatable = path[1..]
+    let has_unrepeatable_turn = path[1..]
         .iter()
         .any(|(_, is_unrepeatable)| *is_unrepeatable);
-    let is_same_work = retries::current(sql, beside).await?.unwrap_or(beside)
+    let is_same_work = retries::current(sql, turn_on_branch)
+        .await?
+        .unwrap_or(turn_on_branch)
         == retries::current(sql, turn).await?.unwrap_or(turn);
-    Ok(Some(first).filter(|_| has_unrepeatable && is_same_work))
+    Ok((has_unrepeatable_turn && is_same_work).then_some(follower))
 }

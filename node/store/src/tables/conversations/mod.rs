@@ -1,5 +1,9 @@
-//! Conversations. A conversation has no owner node: the lock of its row orders its turns, and is
-//! taken before their locks.
+//! Stores conversations. A conversation is a named chat, in which each message creates a task,
+//! called a *turn*. Each turn points to the previous one, and editing a message starts a new
+//! branch. The *head* is the last turn of the current branch.
+//!
+//! Any node can change a conversation. The lock on the conversation's row puts the changes in
+//! order, and must be taken before the locks of its turns.
 
 pub mod batch;
 mod erasure;
@@ -37,13 +41,14 @@ use crate::sql::pages::{before, marks, page, page_rows};
 use crate::sql::row::broken;
 use crate::sql::{Failure, Row, Sql, Value, transaction, values};
 
-/// Titles that one request searches: all of an end user, by default.
+/// The maximum number of titles that one request searches. With the default limits, this covers all
+/// conversations of an end user.
 const SEARCHED_MAX: usize = 10_000;
 
 const FIXED: &str = "id, client, external_client, name, created_at, base_version";
 const CHANGING: &str = "head, head_depth, last_turn, turn_count, open_turns, version, patched_version, is_deleted, updated_at, title, metadata, last_worker";
 
-/// Takes [`inserted`].
+/// Inserts a conversation. [`insert_values`] returns the parameters.
 static INSERT: LazyLock<String> = LazyLock::new(|| {
     let columns = format!("owner, {FIXED}, {CHANGING}");
     format!(
@@ -52,12 +57,12 @@ static INSERT: LazyLock<String> = LazyLock::new(|| {
     )
 });
 
-/// Takes [`updated`].
+/// Updates a conversation. [`update_values`] returns the parameters.
 static UPDATE: LazyLock<String> = LazyLock::new(|| {
     let changes: Vec<String> = CHANGING
         .split(", ")
         .zip(2..)
-        .map(|(name, mark)| format!("{name} = ?{mark}"))
+        .map(|(name, parameter)| format!("{name} = ?{parameter}"))
         .collect();
     format!(
         "UPDATE conversations SET {} WHERE id IN (?1)",
@@ -65,12 +70,13 @@ static UPDATE: LazyLock<String> = LazyLock::new(|| {
     )
 });
 
-/// The open turns of `?1`, in an order in which each gets to run: the held ones that are not
-/// cancelled come last.
+/// Selects the open turns of the conversation `?1`, to rebuild a corrupt list of them. Turns that
+/// wait for an earlier turn (the phase `held`) come last unless they are being cancelled, so that
+/// every turn eventually runs.
 const OPEN_TURNS: &str = "SELECT task FROM turns JOIN work w ON w.id = task
     WHERE conversation = ?1 AND w.phase <> 'in_review' ORDER BY w.phase = 'held' AND w.due_at IS NULL, depth, task";
 
-/// Also returns whether the list of open turns is intact.
+/// Reads a conversation. Also returns whether its list of open turns could be parsed.
 fn read(row: &mut Row<'_>) -> Result<(Conversation, bool), Failure> {
     let mut is_intact = true;
     let conversation = Conversation {
@@ -150,6 +156,7 @@ fn updated(conversation: &Conversation) -> Vec<Value<'_>> {
         .collect()
 }
 
+/// Reads the conversations that meet an SQL condition, and rebuilds any corrupt list of open turns.
 async fn select(
     sql: &Sql<'_>,
     condition: &str,
@@ -169,7 +176,7 @@ async fn select(
     Ok(found)
 }
 
-/// Locks a conversation, even one that is deleted but not erased yet.
+/// Locks and reads a conversation, even if it is marked as deleted and awaits erasure.
 async fn lock(sql: &Sql<'_>, id: ConversationId) -> Result<Conversation, Failure> {
     Ok(select(sql, "id = ?1 FOR UPDATE", &values![id])
         .await?
@@ -177,7 +184,8 @@ async fn lock(sql: &Sql<'_>, id: ConversationId) -> Result<Conversation, Failure
         .ok_or(StoreError::NotFound)?)
 }
 
-/// Adds `change` to the counts of these conversations' owners and agents.
+/// For each conversation, adds `change` to the stored conversation counts of its owner and its
+/// agent.
 async fn count(sql: &Sql<'_>, conversations: &[Conversation], change: i64) -> Result<(), Failure> {
     let mut changes = BTreeMap::new();
     for Conversation { owner, .. } in conversations {
@@ -193,13 +201,13 @@ async fn list(
     owner: [u8; 16],
     request: &PageRequest,
 ) -> Result<Page<Conversation>, Failure> {
-    // `IS NOT TRUE`, because `= false` would let the planner choose the index of all conversations
-    // by age.
-    let newest =
+    // The condition uses `IS NOT TRUE`, because `= false` would let the planner choose the index
+    // that orders all conversations by age.
+    let condition =
         "owner = ?1 AND last_turn < ?2 AND is_deleted IS NOT TRUE ORDER BY last_turn DESC LIMIT ?3";
     let items = select(
         sql,
-        newest,
+        condition,
         &values![owner, before(request), page_rows(request)],
     )
     .await?;
@@ -216,32 +224,35 @@ async fn search(
     search: &TitleSearch,
     request: &PageRequest,
 ) -> Result<Page<Conversation>, Failure> {
-    // The two databases do not agree on the case of letters outside ASCII, so titles are compared
-    // here.
-    let titles = "SELECT id, last_turn, title FROM conversations
+    // Titles are compared in Rust, because the two databases treat the case of non-ASCII letters
+    // differently.
+    let query = "SELECT id, last_turn, title FROM conversations
         WHERE owner = ?1 AND last_turn < ?2 AND is_deleted IS NOT TRUE ORDER BY last_turn DESC LIMIT ?3";
     let read = |row: &mut Row<'_>| Ok((row.take()?, row.take()?, row.take()?));
     let rows: Vec<(ConversationId, [u8; 16], String)> = sql
         .many(
-            titles,
+            query,
             &values![owner, before(request), SEARCHED_MAX + 1],
             read,
         )
         .await?;
 
     let searched = rows.iter().take(SEARCHED_MAX);
-    let found = searched
+    let matching_rows = searched
         .filter(|(_, _, title)| search.finds(title))
         .take(request.limit.saturating_add(1));
-    let ids = [Value::ids(found.map(|(id, ..)| *id))];
+    let ids = [Value::ids(matching_rows.map(|(id, ..)| *id))];
     let items = select(sql, "id = ANY(?1) ORDER BY last_turn DESC", &ids).await?;
     let total = items.len().min(request.limit) as u64;
     let mut page = page(items, request.limit, total, |conversation| {
         *conversation.last_turn.as_bytes()
     });
-    page.next = page
-        .next
-        .or_else(|| (rows.len() > SEARCHED_MAX).then(|| rows[SEARCHED_MAX - 1].1));
+
+    // If the search stopped at its limit, the next page continues after the last searched title.
+    if page.next.is_none() && rows.len() > SEARCHED_MAX {
+        let (_, last_turn, _) = rows[SEARCHED_MAX - 1];
+        page.next = Some(last_turn);
+    }
     Ok(page)
 }
 
@@ -251,13 +262,16 @@ async fn patch(
     patch: &ConversationPatch,
     now: Timestamp,
 ) -> Result<Result<Conversation, Refusal>, Failure> {
-    let mut conversation = Some(lock(sql, id).await?)
-        .filter(|found| !found.is_deleted)
-        .ok_or(StoreError::NotFound)?;
+    let mut conversation = lock(sql, id).await?;
+    if conversation.is_deleted {
+        return Err(StoreError::NotFound.into());
+    }
+
     let head = history::entries(sql, "task = ?1", &values![patch.head_task_id]).await?;
     if let Err(refusal) = conversation.patch(patch, head.first(), now) {
         return Ok(Err(refusal));
     }
+
     sql.execute(&UPDATE, &updated(&conversation)).await?;
     Ok(Ok(conversation))
 }

@@ -1,5 +1,6 @@
-//! Changes the path of a conversation: takes one turn out, or lets turns follow the retry of their
-//! predecessor.
+//! Changes the order of a conversation's turns (the tasks that answer its messages). Each turn
+//! points to its predecessor, and its depth is its position in that sequence. This file removes a
+//! turn, or makes turns follow a different predecessor.
 
 use muster_actors::ports::store::TurnRemoval;
 use muster_protocol::base::ids::{ConversationId, TaskId};
@@ -12,7 +13,8 @@ use super::{UPDATE, erasure, history, lock, updated};
 use crate::sql::{Failure, Sql, values};
 use crate::tables::tasks::reads;
 
-/// The turn's successors then follow its predecessor.
+/// Removes a turn from a conversation. The turn's successors then follow its predecessor. Removing
+/// the only turn deletes the conversation.
 pub async fn remove_turn(
     sql: &Sql<'_>,
     id: ConversationId,
@@ -23,6 +25,7 @@ pub async fn remove_turn(
     if !conversation.open.is_empty() {
         return Ok(TurnRemoval::Busy(conversation.open));
     }
+
     let Some(turn) = history::entries(sql, "task = ?1", &values![task])
         .await?
         .pop()
@@ -32,20 +35,20 @@ pub async fn remove_turn(
     if conversation.turn_count == 1 || conversation.is_deleted {
         return erasure::mark(sql, id).await.map(|_| TurnRemoval::WasLast);
     }
-    // The states of later turns go too, since they may repeat what this turn has said.
+
+    // The saved states of later turns are deleted too, because they may contain this turn's
+    // content.
     change_from(sql, task, "DELETE FROM turn_states").await?;
     bypass(sql, task, turn.previous).await?;
     sql.execute("DELETE FROM turns WHERE task = ?1", &values![task])
         .await?;
     change_links(sql, task, |links| links.conversation = None).await?;
 
-    let head = conversation.head.map(|head| head.task).and_then(|head| {
-        if head == task {
-            turn.previous
-        } else {
-            Some(head)
-        }
-    });
+    let head = match conversation.head {
+        Some(head) if head.task == task => turn.previous,
+        Some(head) => Some(head.task),
+        None => None,
+    };
     conversation.head = history::entries(sql, "task = ?1", &values![head])
         .await?
         .pop()
@@ -60,31 +63,32 @@ async fn bypass(sql: &Sql<'_>, task: TaskId, previous: Option<TaskId>) -> Result
     change_from(sql, task, "UPDATE turns SET depth = depth - 1").await?;
     let relink =
         "UPDATE turns SET previous = ?2 WHERE coalesce(previous, conversation) = ?1 RETURNING task";
-    for next in sql
+    let successors: Vec<TaskId> = sql
         .many(relink, &values![task, previous], |row| row.take())
-        .await?
-    {
+        .await?;
+    for next in successors {
         change_links(sql, next, |links| links.previous = previous).await?;
     }
     Ok(())
 }
 
-/// Takes waiting instructions out of their branch, and appends each to the turn that is given with
-/// it.
+/// Moves waiting instructions (turns whose messages only the worker sees) to another branch. Each
+/// instruction is paired with its new predecessor.
 pub(super) async fn carry(
     sql: &Sql<'_>,
     instructions: &[(TaskId, Position)],
 ) -> Result<(), Failure> {
-    // The last goes first, so that none has the others behind it.
+    // The instructions are detached in reverse order, so that none of them still has the others as
+    // successors.
     for (task, previous) in instructions.iter().rev() {
-        let former = sql
+        let former_previous = sql
             .one(
                 "SELECT previous FROM turns WHERE task = ?1",
                 &values![*task],
                 |row| row.take(),
             )
             .await?;
-        bypass(sql, *task, former).await?;
+        bypass(sql, *task, former_previous).await?;
         sql.execute(
             "UPDATE turns SET previous = NULL WHERE task = ?1",
             &values![*task],
@@ -105,10 +109,10 @@ pub(super) async fn carry(
     .map(drop)
 }
 
-/// Makes `turn` follow `retry`, which has the same depth as the turn that it has followed so far.
+/// Makes `turn` follow `retry`, which has the same depth as the turn's current predecessor.
 pub(super) async fn move_behind(sql: &Sql<'_>, turn: TaskId, retry: TaskId) -> Result<(), Failure> {
-    // These states lack what the retry will add. Without them, the next turn starts from the
-    // retry's state.
+    // The saved states of this turn and later ones lack the changes that the retry will make.
+    // Deleting them lets the next turn start from the retry's state.
     change_from(sql, turn, "DELETE FROM turn_states").await?;
     sql.execute(
         "UPDATE turns SET previous = ?2 WHERE task = ?1",
@@ -118,7 +122,8 @@ pub(super) async fn move_behind(sql: &Sql<'_>, turn: TaskId, retry: TaskId) -> R
     change_links(sql, turn, |links| links.previous = Some(retry)).await
 }
 
-/// Runs an `UPDATE` or `DELETE` for a turn and all that follow it.
+/// Runs an `UPDATE` or `DELETE` for a turn and all turns that follow it. `change` is the statement
+/// without its `WHERE` clause.
 async fn change_from(sql: &Sql<'_>, task: TaskId, change: &str) -> Result<(), Failure> {
     let statement = format!(
         "WITH RECURSIVE later (id) AS (SELECT ?1::uuid
@@ -128,6 +133,7 @@ async fn change_from(sql: &Sql<'_>, task: TaskId, change: &str) -> Result<(), Fa
     sql.execute(&statement, &values![task]).await.map(drop)
 }
 
+/// Changes the links to other tasks in a task's queue record.
 async fn change_links(
     sql: &Sql<'_>,
     task: TaskId,

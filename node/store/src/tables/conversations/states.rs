@@ -1,5 +1,8 @@
-//! What turns keep for later ones. A row counts only once its turn has completed, and a new claim
-//! deletes the turn's rows.
+//! Stores the state that a conversation turn (the task that answers one message) saves for later
+//! turns. A state is usually stored as a delta from an earlier state, called its base.
+//!
+//! A row is used only once its turn has completed. When a worker claims a turn again, the rows of
+//! the earlier attempt are deleted.
 
 use muster_actors::ports::store::StateKey;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
@@ -12,18 +15,24 @@ use crate::sql::{Failure, Sql, values};
 use crate::state_rows::{COLUMNS, read};
 use crate::tables::tasks::reads;
 
-/// Whether the turn `path.id` has completed with a state of the name `?2`, for the agent `?3` or
-/// the owner `?4`.
+/// An SQL condition: the turn `path.id` has completed, and has saved a state with the name `?2` for
+/// the agent `?3` or the owner `?4`.
 const HAS_STATE: &str =
     "coalesce((SELECT (SELECT status FROM tasks WHERE tasks.id = s.task) FROM turn_states s
     WHERE s.task = path.id AND name = ?2 AND (agent = ?3 OR owner = ?4)), '') = 'completed'";
 
+/// Finds the newest state that an earlier turn saved under this name. Returns it with all of the
+/// states on which it is based, oldest first.
 pub(super) async fn chain_before(
     sql: &Sql<'_>,
     key: &StateKey,
 ) -> Result<Vec<StoredState>, Failure> {
-    let StateKey { task, name, keeper } = key;
-    let list = format!(
+    let StateKey {
+        task,
+        name,
+        keeper: saved_by,
+    } = key;
+    let query = format!(
         "WITH RECURSIVE path (id) AS (SELECT previous FROM turns WHERE task = ?1
             UNION ALL SELECT (SELECT previous FROM turns WHERE task = path.id) FROM path WHERE id IS NOT NULL AND NOT {HAS_STATE}),
         chain (id) AS (SELECT id FROM path WHERE {HAS_STATE}
@@ -32,43 +41,46 @@ pub(super) async fn chain_before(
     );
     let chain = sql
         .many(
-            &list,
-            &values![*task, name, keeper.agent, keeper.owner],
+            &query,
+            &values![*task, name, saved_by.agent, saved_by.owner],
             read,
         )
         .await?;
 
-    for (place, stored) in chain.iter().enumerate() {
-        if stored.delta.is_empty() || place == 0 && stored.base.is_some() {
+    for (index, stored) in chain.iter().enumerate() {
+        let lacks_base = index == 0 && stored.base.is_some();
+        if stored.delta.is_empty() || lacks_base {
             Damage::of("turn_states", stored.task).report();
         }
     }
     Ok(chain)
 }
 
+/// Saves a turn's state, provided that the agent is still the turn's worker.
 pub(super) async fn keep(
     sql: &Sql<'_>,
     key: &StateKey,
     attempt: Option<u32>,
     state: &StoredState,
 ) -> Result<Result<(), Refusal>, Failure> {
-    let StateKey { task, name, keeper } = key;
+    let StateKey {
+        task,
+        name,
+        keeper: saved_by,
+    } = key;
     sql.lock(
         "SELECT 1 FROM tasks WHERE id = ?1 FOR NO KEY UPDATE",
         &values![*task],
     )
     .await?;
 
-    if let Err(refusal) = check_worker(
-        &reads::without_input(sql, *task).await?,
-        keeper.agent,
-        attempt,
-    ) {
+    let turn = reads::without_input(sql, *task).await?;
+    if let Err(refusal) = check_worker(&turn, saved_by.agent, attempt) {
         return Ok(Err(refusal));
     }
 
-    let others = "SELECT count(*) FROM turn_states WHERE task = ?1 AND name <> ?2";
-    if sql.count(others, &values![*task, name]).await? >= NAMES_MAX {
+    let count_other_names = "SELECT count(*) FROM turn_states WHERE task = ?1 AND name <> ?2";
+    if sql.count(count_other_names, &values![*task, name]).await? >= NAMES_MAX {
         let message = format!(
             "a turn can save state under at most {NAMES_MAX} different names. Reuse an earlier name"
         );
@@ -95,8 +107,8 @@ pub(super) async fn keep(
         &insert,
         &values![
             name,
-            keeper.agent,
-            keeper.owner,
+            saved_by.agent,
+            saved_by.owner,
             *task,
             *number,
             *base,

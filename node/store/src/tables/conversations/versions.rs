@@ -1,8 +1,8 @@
-//! Keeps the last versions of deleted conversations, so that one with the same name does not use
-//! them again.
+//! Remembers the last versions of deleted conversations. A new conversation with the same name gets
+//! the same id, and must not reuse version numbers that clients have already seen.
 //!
-//! A row stands for all ids with the same first two bytes. So the table is bounded, and says
-//! nothing about any user.
+//! One row covers all ids that have the same first two bytes. The table's size is therefore
+//! bounded, and it reveals nothing about any user.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -19,38 +19,38 @@ pub async fn note_deleted(
     sql: &Sql<'_>,
     deleted: Vec<(ConversationId, u64)>,
 ) -> Result<(), Failure> {
-    let mut highest = BTreeMap::new();
+    let mut highest_by_bucket = BTreeMap::new();
     for (id, version) in deleted {
-        let kept = highest.entry(bucket(id)).or_insert(version);
-        *kept = version.max(*kept);
+        let highest_version = highest_by_bucket.entry(bucket(id)).or_insert(version);
+        *highest_version = version.max(*highest_version);
     }
 
-    let raise = "INSERT INTO deleted_versions (bucket, version) VALUES (?1, ?2)
+    let upsert = "INSERT INTO deleted_versions (bucket, version) VALUES (?1, ?2)
         ON CONFLICT (bucket) DO UPDATE SET version = greatest(deleted_versions.version, excluded.version)";
-    let rows: Vec<_> = highest
+    let rows: Vec<_> = highest_by_bucket
         .into_iter()
         .map(|(bucket, version)| Vec::from(values![bucket, version]))
         .collect();
-    sql.defer_each(raise, &rows).await
+    sql.defer_each(upsert, &rows).await
 }
 
 async fn base(sql: &Sql<'_>, id: ConversationId) -> Result<u64, Failure> {
-    let read = "SELECT version FROM deleted_versions WHERE bucket = ?1";
+    let query = "SELECT version FROM deleted_versions WHERE bucket = ?1";
     Ok(sql
-        .optional(read, &values![bucket(id)], |row| row.take())
+        .optional(query, &values![bucket(id)], |row| row.take())
         .await?
         .unwrap_or(0))
 }
 
-/// The versions after which these new conversations begin.
+/// Returns, for each new conversation, the number after which its versions start.
 pub async fn bases(
     sql: &Sql<'_>,
     ids: Vec<ConversationId>,
 ) -> Result<HashMap<ConversationId, u64>, Failure> {
-    let mut reading = Vec::new();
+    let mut reads = Vec::new();
     for id in &ids {
-        reading.push(base(sql, *id));
+        reads.push(base(sql, *id));
     }
-    let versions = sql.pipelined(reading).await?;
+    let versions = sql.pipelined(reads).await?;
     Ok(ids.into_iter().zip(versions).collect())
 }

@@ -1,4 +1,4 @@
-//! Erases the rows of agents and users whose own tasks are gone.
+//! Erases the remaining rows of agents and users, after their own tasks have been deleted.
 
 use muster_actors::ports::store::erasure::{AccountId, Unsettled};
 use muster_protocol::base::ids::AgentId;
@@ -8,25 +8,28 @@ use muster_protocol::tasks::record::{NOBODY, Task};
 use super::{ROWS_MAX, ledger, list, tasks};
 use crate::catalog::{self, Erased};
 use crate::sql::{Failure, Sql, Value, values};
+use crate::tables::realtime::apps;
 use crate::tables::tasks::columns::{WITHOUT_INPUT, read_task};
-use crate::tables::{apps, idempotency, messages};
+use crate::tables::{idempotency, messages};
 
-/// Rows that stay, and then name nobody (`?3`).
+/// The statements for rows that outlive an erased account. They replace the account's id with the
+/// placeholder [`NOBODY`], which is parameter `?3`.
 const REASSIGNED: [&str; 4] = [
-    // What an agent did for other clients is theirs.
+    // The tasks that an agent ran for other clients belong to those clients.
     "UPDATE tasks SET provider = ?3 WHERE id = ANY(ARRAY(
         SELECT id FROM tasks WHERE provider = ANY(?1) AND ended_at IS NOT NULL ORDER BY provider, id LIMIT ?2))",
     "UPDATE hirings SET agent = ?3, agent_did = '' WHERE id = ANY(ARRAY(SELECT id FROM hirings WHERE agent = ANY(?1) LIMIT ?2))",
     "UPDATE handoffs SET to_agent = ?3, reason = NULL WHERE message = ANY(ARRAY(
         SELECT message FROM handoffs WHERE to_agent = ANY(?1) LIMIT ?2))",
-    // A node that has missed the revocation finds it here. They expire like other revoked
-    // credentials.
+    // Credentials remain, so that a node that missed the notification still learns of the
+    // revocation. They are purged later, like other revoked credentials.
     "UPDATE credentials SET agent = ?3, user_id = NULL, label = NULL, revoked_at = coalesce(revoked_at, created_at)
         WHERE id = ANY(ARRAY(SELECT id FROM credentials WHERE agent = ANY(?1) OR user_id = ANY(?1) LIMIT ?2))",
 ];
 
+/// Returns some of the open tasks in which one of these accounts is the client or the provider.
 pub async fn open_tasks(sql: &Sql<'_>, accounts: &[AccountId]) -> Result<Vec<Task>, Failure> {
-    let [given, taken] = ["client", "provider"].map(|side| {
+    let [as_client, as_provider] = ["client", "provider"].map(|side| {
         format!(
             "SELECT {} FROM tasks INDEXED BY tasks_by_{side}_status WHERE {side} = ANY(?1) AND status IN ('pending', 'in_progress')",
             *WITHOUT_INPUT
@@ -34,19 +37,20 @@ pub async fn open_tasks(sql: &Sql<'_>, accounts: &[AccountId]) -> Result<Vec<Tas
     });
 
     sql.many(
-        &format!("{given} UNION ALL {taken} LIMIT {ROWS_MAX}"),
+        &format!("{as_client} UNION ALL {as_provider} LIMIT {ROWS_MAX}"),
         &list(accounts),
         read_task,
     )
     .await
 }
 
-/// Returns whether more may be left.
+/// Erases a bounded number of the rows that belong to these accounts. Returns whether more rows may
+/// remain.
 pub async fn erase_some(sql: &Sql<'_>, accounts: &[AccountId]) -> Result<bool, Failure> {
     let values = values![Value::Ids(accounts.to_vec()), ROWS_MAX, NOBODY];
     let mut changed = idempotency::erase_responses(sql, accounts, ROWS_MAX).await?;
-    for reassign in REASSIGNED {
-        changed += sql.execute(reassign, &values).await?;
+    for statement in REASSIGNED {
+        changed += sql.execute(statement, &values).await?;
         if changed >= ROWS_MAX {
             return Ok(true);
         }
@@ -67,41 +71,40 @@ pub async fn erase_some(sql: &Sql<'_>, accounts: &[AccountId]) -> Result<bool, F
         }
     }
 
-    // Another node may have taken some of the same rows, so only a transaction that finds none
-    // shows the end.
+    // Another node may be erasing some of the same rows, so a small count proves nothing. The work
+    // is finished only when a transaction finds no rows at all.
     Ok(changed > 0)
 }
 
-/// For the apps whose end users act through one of these agents.
+/// Removes the end-user settings and the signing key from each app whose end users act through one
+/// of these agents.
 async fn close_apps_to_end_users(sql: &Sql<'_>, agents: &[AccountId]) -> Result<(), Failure> {
-    let bound = "SELECT body FROM apps WHERE id = ANY(ARRAY(SELECT app FROM app_agents WHERE agent = ANY(?1))) ORDER BY id FOR UPDATE";
-    for app in sql
-        .many(bound, &list(agents), |row| row.document::<App>())
-        .await?
-    {
-        if app
+    let lock_apps = "SELECT body FROM apps WHERE id = ANY(ARRAY(SELECT app FROM app_agents WHERE agent = ANY(?1))) ORDER BY id FOR UPDATE";
+    let bound_apps = sql
+        .many(lock_apps, &list(agents), |row| row.document::<App>())
+        .await?;
+
+    for app in bound_apps {
+        let uses_erased_agent = app
             .end_users
             .as_ref()
-            .is_some_and(|settings| agents.contains(settings.agent_id.as_bytes()))
-        {
-            apps::save(
-                sql,
-                &App {
-                    end_users: None,
-                    signing_key: None,
-                    revision: app.revision + 1,
-                    ..app
-                },
-                None,
-            )
-            .await?;
+            .is_some_and(|settings| agents.contains(settings.agent_id.as_bytes()));
+        if uses_erased_agent {
+            let updated = App {
+                end_users: None,
+                signing_key: None,
+                revision: app.revision + 1,
+                ..app
+            };
+            apps::save(sql, &updated, None).await?;
         }
     }
 
     Ok(())
 }
 
-/// Money is checked again, because some may have arrived while the erasure began.
+/// Deletes the accounts' own rows, unless the accounts still have money. The money is checked again
+/// here, because a payment may have arrived while the erasure was starting.
 pub async fn delete(
     sql: &Sql<'_>,
     accounts: &[AccountId],
@@ -109,6 +112,7 @@ pub async fn delete(
     if let Some(unsettled) = ledger::unsettled(sql, accounts).await? {
         return Ok(Err(unsettled));
     }
+
     let ids: Vec<_> = accounts.iter().copied().map(AgentId::from_bytes).collect();
     tasks::erase_older_deliveries(sql, &ids).await?;
     sql.execute("DELETE FROM agents WHERE id = ANY(?1)", &list(accounts))

@@ -1,5 +1,5 @@
-//! The money of accounts that are erased. The ledger keeps its entries, without the text that users
-//! gave them.
+//! The ledger's part in erasing an account. The ledger's entries remain, but the text that users
+//! wrote into them is removed.
 
 use muster_actors::ports::store::erasure::{AccountId, NAMED_MAX, Unsettled};
 use muster_protocol::base::ids::LedgerEntryId;
@@ -8,6 +8,8 @@ use super::{ROWS_MAX, list};
 use crate::sql::{Failure, Row, Sql, Value, values};
 use crate::tables::idempotency;
 
+/// Returns the balances, money in escrow and unclosed payment channels that keep these accounts
+/// from being erased, or `None` if there are none.
 pub async fn unsettled(
     sql: &Sql<'_>,
     accounts: &[AccountId],
@@ -18,6 +20,7 @@ pub async fn unsettled(
         WHERE holder = ANY(?1) AND balance > 0 AND kind = 'escrow' LIMIT ?2";
     let channels = "SELECT id FROM payment_channels WHERE (agent_a = ANY(?1) OR agent_b = ANY(?1))
         AND status IN ('pending', 'open', 'disputed') LIMIT ?2";
+
     let unsettled = Unsettled {
         balances: sql
             .many(balances, &values, |row| Ok((row.take()?, row.take()?)))
@@ -31,33 +34,38 @@ pub async fn unsettled(
             .collect(),
         payment_channels: sql.many(channels, &values, |row| row.take()).await?,
     };
-    Ok(Some(unsettled).filter(|unsettled| *unsettled != Unsettled::default()))
+
+    if unsettled == Unsettled::default() {
+        return Ok(None);
+    }
+    Ok(Some(unsettled))
 }
 
+/// Returns the next page of the ids of an account's ledger entries.
 pub async fn entries_after(
     sql: &Sql<'_>,
     account: AccountId,
     after: [u8; 16],
 ) -> Result<Vec<LedgerEntryId>, Failure> {
-    let entries = "SELECT entry FROM ledger_postings
+    let query = "SELECT entry FROM ledger_postings
         WHERE kind = (SELECT kind FROM ledger_accounts WHERE kind IN ('agent', 'user') AND account = ?1)
         AND account = ?1 AND side = 0 AND entry > ?2 ORDER BY entry LIMIT ?3";
-    sql.many(entries, &values![account, after, ROWS_MAX], |row| {
-        row.take()
-    })
-    .await
+    sql.many(query, &values![account, after, ROWS_MAX], |row| row.take())
+        .await
 }
 
-/// An operation's name repeats its reference. Entries of other kinds are named after a task or a
-/// channel.
+/// Removes the user-supplied `reference` from these entries. The column `operation` repeats the
+/// reference, so it is replaced too. Entries of other kinds are left alone, because they refer to a
+/// task or a payment channel.
 pub async fn erase_references(sql: &Sql<'_>, entries: &[LedgerEntryId]) -> Result<(), Failure> {
-    let named = "SELECT id FROM ledger_entries WHERE id = ANY(?1) AND kind IN ('credit', 'debit', 'transfer', 'reward')";
-    let named = sql
-        .many(named, &list(entries), |row: &mut Row<'_>| {
+    let query = "SELECT id FROM ledger_entries WHERE id = ANY(?1) AND kind IN ('credit', 'debit', 'transfer', 'reward')";
+    let entry_ids = sql
+        .many(query, &list(entries), |row: &mut Row<'_>| {
             row.take::<LedgerEntryId>()
         })
         .await?;
-    let rows: Vec<_> = named
+
+    let rows: Vec<_> = entry_ids
         .iter()
         .map(|id| Vec::from(values![*id, format!("erased:{id}")]))
         .collect();
@@ -69,10 +77,11 @@ pub async fn erase_references(sql: &Sql<'_>, entries: &[LedgerEntryId]) -> Resul
 
     sql.execute(
         "DELETE FROM deliveries WHERE subject = ANY(?1)",
-        &list(&named),
+        &list(&entry_ids),
     )
     .await?;
-    let subjects: Vec<_> = named.iter().map(|id| *id.as_bytes()).collect();
+
+    let subjects: Vec<_> = entry_ids.iter().map(|id| *id.as_bytes()).collect();
     idempotency::erase_responses(sql, &subjects, usize::MAX)
         .await
         .map(drop)

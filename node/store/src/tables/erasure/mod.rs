@@ -1,6 +1,7 @@
-//! Deletes tasks, agents and users with all that belongs to them. Each transaction is small and may
-//! be repeated, and the record itself goes last, so an erasure that was cut short can be taken up
-//! again.
+//! Deletes tasks, agents and users, with all data that belongs to them.
+//!
+//! Each transaction is small and can safely be repeated. The task's or account's own row is deleted
+//! last, so an interrupted erasure can be resumed.
 
 mod accounts;
 mod ledger;
@@ -22,10 +23,11 @@ use super::idempotency;
 use crate::sql::{Value, transaction, values};
 use crate::{Database, SqlStore};
 
-/// Rows that one transaction changes.
+/// The maximum number of rows that one transaction changes.
 const ROWS_MAX: usize = 200;
-/// On PostgreSQL no other write waits for a batch of retention, and each of its statements is a
-/// round trip.
+/// The minimum number of expired tasks that one transaction handles on PostgreSQL. Large
+/// transactions are better there, because they do not block other writes, and each statement costs
+/// a round trip.
 const POSTGRES_TASKS_MIN: usize = 256;
 
 #[async_trait]
@@ -41,7 +43,7 @@ impl ErasureStore for SqlStore {
         } else {
             limit
         };
-        let found = self
+        let expired_tasks = self
             .read(transaction!(|sql| tasks::expired(
                 sql,
                 ended_before,
@@ -51,31 +53,36 @@ impl ErasureStore for SqlStore {
             .await))
             .await?;
 
-        let Some((last, _)) = found.last().copied() else {
+        let Some(last_cursor) = expired_tasks.last().map(|task| task.cursor) else {
             return Ok(None);
         };
 
-        let due: Vec<TaskId> = found
-            .iter()
-            .filter(|(_, is_due)| *is_due)
-            .map(|((_, task), _)| *task)
-            .collect();
-        let has_spared = due.len() < found.len();
-        if due.is_empty() {
+        let mut deletable = Vec::new();
+        for task in &expired_tasks {
+            if task.is_deletable {
+                let (_, task_id) = task.cursor;
+                deletable.push(task_id);
+            }
+        }
+
+        let has_spared = deletable.len() < expired_tasks.len();
+        if deletable.is_empty() {
             return Ok(Some(ExpiredTasks {
                 deleted: Vec::new(),
                 has_spared,
-                next: last,
+                next: last_cursor,
             }));
         }
 
-        let (deleted, is_all) = self
-            .write(transaction!(|sql| tasks::delete_unlocked(sql, &due).await))
+        let (deleted, deleted_all) = self
+            .write(transaction!(
+                |sql| tasks::delete_unlocked(sql, &deletable).await
+            ))
             .await?;
         Ok(Some(ExpiredTasks {
             deleted,
             has_spared,
-            next: if is_all { last } else { after },
+            next: if deleted_all { last_cursor } else { after },
         }))
     }
 
@@ -197,7 +204,7 @@ impl ErasureStore for SqlStore {
     }
 }
 
-/// A list of ids as the only parameter.
+/// Returns the parameters of a statement whose only parameter is a list of ids.
 fn list<T: Copy + Into<Value<'static>>>(ids: &[T]) -> [Value<'static>; 1] {
     [Value::ids(ids.iter().copied())]
 }

@@ -1,6 +1,6 @@
-//! Begins an erasure, and remembers it until it is done.
+//! Begins the erasure of a user, agent or end user. The table `erasures` records each erasure until
+//! it is finished, so that it can be resumed after a crash.
 
-use muster_actors::ports::store::StoreError;
 use muster_actors::ports::store::erasure::{AccountId, Subject, Unsettled};
 use muster_protocol::base::ids::CredentialId;
 use muster_protocol::base::time::Timestamp;
@@ -8,8 +8,9 @@ use muster_protocol::base::time::Timestamp;
 use super::ledger;
 use crate::sql::row::broken;
 use crate::sql::{Failure, Row, Sql, Value, values};
-use crate::tables::accounts::lock_user;
-use crate::tables::{agents, users};
+use crate::tables::accounts::users;
+use crate::tables::agents;
+use crate::tables::owners::lock_user;
 
 fn key(subject: &Subject) -> [Value<'_>; 3] {
     match subject {
@@ -30,17 +31,8 @@ pub async fn list(sql: &Sql<'_>) -> Result<Vec<Subject>, Failure> {
         .await
 }
 
-/// An account that is being erased is not found, so that it cannot be let in again.
-pub async fn require_none(sql: &Sql<'_>, account: AccountId) -> Result<(), Failure> {
-    let pending = "SELECT 1 FROM erasures WHERE kind <> 'end_user' AND id IN (?1, (SELECT owner FROM agents WHERE agents.id = ?1))";
-    if sql.exists(pending, &values![account]).await? {
-        Err(StoreError::NotFound.into())
-    } else {
-        Ok(())
-    }
-}
-
-/// A user comes after their agents.
+/// Returns the accounts that the erasure of `subject` deletes. A user is listed after the user's
+/// agents.
 pub async fn accounts(sql: &Sql<'_>, subject: &Subject) -> Result<Vec<AccountId>, Failure> {
     match subject {
         Subject::User(user) => {
@@ -59,18 +51,21 @@ pub async fn accounts(sql: &Sql<'_>, subject: &Subject) -> Result<Vec<AccountId>
     }
 }
 
+/// Records an erasure and deactivates its accounts, unless they still have money. Returns the ids
+/// of the credentials that are no longer valid.
 pub async fn begin(
     sql: &Sql<'_>,
     subject: &Subject,
     now: Timestamp,
 ) -> Result<Result<Vec<CredentialId>, Unsettled>, Failure> {
+    // Fail with `NotFound` if the subject does not exist.
     match subject {
         Subject::User(user) => {
             lock_user(sql, *user).await?;
             users::one(sql, *user).await?;
         }
         Subject::Agent(agent) | Subject::EndUser(agent, _) => {
-            _ = agents::agent(sql, *agent).await?
+            agents::agent(sql, *agent).await?;
         }
     }
 
@@ -87,33 +82,38 @@ pub async fn begin(
     stop(sql, accounts, now).await.map(Ok)
 }
 
-/// Keeps these accounts from storing anything more. Returns the credentials that have ended.
+/// Suspends or bans these accounts and revokes their credentials, so that they cannot store more
+/// data. Returns the ids of the revoked credentials and of the accounts' app keys.
 async fn stop(
     sql: &Sql<'_>,
     accounts: Vec<AccountId>,
     now: Timestamp,
 ) -> Result<Vec<CredentialId>, Failure> {
     let values = values![Value::Ids(accounts), now];
-    // A class that an agent registered before a user claimed that agent is the user's.
+
+    // An agent may have registered a class of hosted agents before a user claimed the agent. Such a
+    // class belongs to the user.
     let transfer = "UPDATE hosted_classes SET owner = coalesce((SELECT a.owner FROM agents a WHERE a.id = hosted_classes.owner), owner)
         WHERE owner = ANY(?1)";
     sql.execute(transfer, &values[..1]).await?;
 
-    for stop in [
+    for statement in [
         "UPDATE users SET suspended_at = coalesce(suspended_at, ?2) WHERE id = ANY(?1)",
         "UPDATE agents SET status = 'banned', status_before = NULL, updated_at = greatest(?2, updated_at + 1) WHERE id = ANY(?1)",
     ] {
-        sql.execute(stop, &values).await?;
+        sql.execute(statement, &values).await?;
     }
 
     let revoke = "UPDATE credentials SET revoked_at = ?2 WHERE (agent = ANY(?1) OR user_id = ANY(?1)) AND revoked_at IS NULL RETURNING id";
-    let mut ended: Vec<CredentialId> = sql.many(revoke, &values, |row| row.take()).await?;
+    let mut ended_credentials: Vec<CredentialId> =
+        sql.many(revoke, &values, |row| row.take()).await?;
+
     let app_keys = "SELECT id FROM app_keys WHERE revoked_at IS NULL AND app = ANY(ARRAY(SELECT id FROM apps WHERE owner = ANY(?1)))";
-    ended.extend(
+    ended_credentials.extend(
         sql.many(app_keys, &values[..1], |row| row.take::<CredentialId>())
             .await?,
     );
-    Ok(ended)
+    Ok(ended_credentials)
 }
 
 pub async fn end(sql: &Sql<'_>, subject: &Subject) -> Result<(), Failure> {

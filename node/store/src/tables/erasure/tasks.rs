@@ -1,4 +1,5 @@
-//! Deletes ended tasks, for retention and for erasure. Children go before their parents.
+//! Deletes ended tasks, either because their retention period has passed or because their erasure
+//! was requested. Children are deleted before their parents.
 
 use futures_util::future::try_join;
 use muster_actors::ports::store::erasure::{
@@ -15,31 +16,44 @@ use crate::damage::Damage;
 use crate::logs::{journals, pending};
 use crate::sql::locks::Lockable;
 use crate::sql::{Failure, Row, Sql, Value, values};
-use crate::tables::stream_expiry::{self, CHUNK_COUNT};
+use crate::tables::tasks::chunk_deletion::{self, CHUNK_COUNT};
 use crate::tables::tasks::{reads, retries};
 use crate::tables::{files, idempotency, json_markers, messages};
 
-/// Tasks that one transaction erases.
+/// The maximum number of tasks that one transaction erases.
 const TASKS_MAX: usize = 32;
-/// A transaction deletes this many chunks, or KiB of documents, for each task that it is given;
-/// `WEIGHT_MIN` at least.
+/// Limits the size of a transaction. A task's *weight* is its number of chunks plus the KiB of its
+/// documents. A transaction may delete this much weight for each task that it is given, but at
+/// least `WEIGHT_MIN` in total.
 const WEIGHT_PER_TASK: usize = 64;
 const WEIGHT_MIN: usize = 1_000;
-/// The size of the input, output, step records and events of a row of `tasks`.
+/// The SQL expression for the size, in KiB, of the input, output, step records and events of a row
+/// of `tasks`.
 pub const DOCUMENT_KIB: &str = "(octet_length(input) + coalesce(octet_length(output), 0)) / 1024
     + coalesce((SELECT sum(1 + bytes / 1024)::bigint FROM steps WHERE task = tasks.id), 0)
     + coalesce((SELECT sum(1 + coalesce(octet_length(body), 0) / 1024)::bigint FROM task_events WHERE task = tasks.id), 0)";
 
-/// The next tasks that ended before the cutoff, and whether each may go now. A task stays while one
-/// of its ancestors, or a retry of it or of them, is open or can still be retried. It also stays
-/// while one of its cleanups is open, because that reads its outcome.
+/// A task whose retention period has passed.
+pub struct ExpiredTask {
+    /// The task's end time and id.
+    pub cursor: ExpiryCursor,
+    /// Whether nothing needs the task any longer.
+    pub is_deletable: bool,
+}
+
+/// Returns the next tasks that ended before `ended_before`. A task cannot be deleted yet if:
+///
+/// * It has children or pending webhook deliveries.
+/// * One of its cleanup tasks is open, because a cleanup reads the task's outcome.
+/// * One of its ancestors, or a retry of the task or of an ancestor, is open or can still be
+///   retried.
 pub async fn expired(
     sql: &Sql<'_>,
     ended_before: Timestamp,
     after: ExpiryCursor,
     limit: usize,
-) -> Result<Vec<(ExpiryCursor, bool)>, Failure> {
-    // `later` begins with the task and its ancestors.
+) -> Result<Vec<ExpiredTask>, Failure> {
+    // In the query, `above` is the task and its ancestors, and `later` adds all their retries.
     let query = "SELECT ended_at, id,
             (SELECT 1 FROM tasks c WHERE c.parent = t.id ORDER BY c.parent, c.id LIMIT 1) IS NULL
             AND (SELECT 1 FROM deliveries WHERE subject = t.id LIMIT 1) IS NULL
@@ -54,17 +68,23 @@ pub async fn expired(
         FROM tasks t INDEXED BY tasks_to_expire WHERE ended_at IS NOT NULL AND (conversation IS NULL OR parent IS NOT NULL)
             AND ended_at < ?1 AND (ended_at, id) > (?2, ?3) ORDER BY ended_at, id LIMIT ?4";
 
-    let read = |row: &mut Row<'_>| Ok(((row.take()?, row.take()?), row.take()?));
+    let read = |row: &mut Row<'_>| {
+        Ok(ExpiredTask {
+            cursor: (row.take()?, row.take()?),
+            is_deletable: row.take()?,
+        })
+    };
     sql.many(query, &values![ended_before, after.0, after.1, limit], read)
         .await
 }
 
-/// The open tasks among a task, its ancestors and its descendants.
+/// Returns the open tasks among a task, its ancestors and its descendants.
 pub async fn open_relatives(sql: &Sql<'_>, id: TaskId) -> Result<Vec<TaskId>, Failure> {
     let record = reads::without_input(sql, id).await?.queue;
     let ancestors = record
         .map(|record| record.links.ancestors)
         .unwrap_or_default();
+
     let query =
         "WITH RECURSIVE tree (id, ended_at) AS (SELECT id, ended_at FROM tasks WHERE id = ?1
             UNION ALL SELECT c.id, c.ended_at FROM tree JOIN tasks c ON c.parent = tree.id)
@@ -81,6 +101,7 @@ pub async fn open_relatives(sql: &Sql<'_>, id: TaskId) -> Result<Vec<TaskId>, Fa
 struct SelectedTask {
     id: TaskId,
     is_open: bool,
+    /// The conversation, if the task is one of its turns (the task that answers a message).
     turn_of: Option<ConversationId>,
 }
 
@@ -89,8 +110,8 @@ async fn find(
     condition: &str,
     values: &[Value<'_>],
 ) -> Result<Vec<SelectedTask>, Failure> {
-    // In a damaged store a turn may outlive its conversation, whose deletion would then be asked
-    // for without end.
+    // The query checks that the conversation exists. In a damaged store a task may outlive its
+    // conversation, and the caller would then be told to delete that conversation forever.
     let query = format!(
         "SELECT id, ended_at IS NULL, (SELECT c.id FROM conversations c WHERE c.id = tasks.conversation AND tasks.parent IS NULL) AS turn_of
         FROM tasks WHERE {condition} LIMIT {TASKS_MAX}"
@@ -107,27 +128,31 @@ async fn find(
 
 async fn selected(sql: &Sql<'_>, selection: &TaskSelection) -> Result<Vec<SelectedTask>, Failure> {
     match selection {
-        // A hiring's earlier tries have the same input.
+        // A hiring (a request to hire an agent) creates a new task for each try. The earlier tasks
+        // have the same input, so they are erased first.
         TaskSelection::One(id) => {
-            let earlier = "hiring = (SELECT id FROM hirings WHERE task = ?1) AND id <> ?1";
-            match find(sql, earlier, &values![*id]).await? {
-                tries if tries.is_empty() => find(sql, "id = ?1", &values![*id]).await,
-                tries => Ok(tries),
+            let is_earlier_try = "hiring = (SELECT id FROM hirings WHERE task = ?1) AND id <> ?1";
+            let earlier_tries = find(sql, is_earlier_try, &values![*id]).await?;
+            if earlier_tries.is_empty() {
+                find(sql, "id = ?1", &values![*id]).await
+            } else {
+                Ok(earlier_tries)
             }
         }
         TaskSelection::OfClients(clients) => {
             find(sql, "client = ANY(?1) ORDER BY client, id", &list(clients)).await
         }
         TaskSelection::OfEndUser(client, name) => {
-            // A child has the end user of its root, who may be another client's.
-            let own = "client = ?1 AND external_client = ?2 AND (SELECT r.external_client FROM tasks r WHERE r.id = tasks.root) IS NULL";
-            find(sql, own, &values![*client, name]).await
+            // A child inherits the end user of its root task. That can be another client's end user
+            // with the same name, so such children are excluded.
+            let condition = "client = ?1 AND external_client = ?2 AND (SELECT r.external_client FROM tasks r WHERE r.id = tasks.root) IS NULL";
+            find(sql, condition, &values![*client, name]).await
         }
     }
 }
 
-/// Erases some of the selected tasks or their descendants, or says what has to happen first. `None`
-/// once none is left.
+/// Erases some of the selected tasks or their descendants. If a conversation must be deleted or
+/// open tasks must end first, returns those instead. Returns `None` when no task is left.
 pub async fn erase_some(
     sql: &Sql<'_>,
     selection: &TaskSelection,
@@ -146,15 +171,16 @@ pub async fn erase_some(
         return Ok(Some(TaskBatch::Deleted(Vec::new())));
     }
 
+    // Descend to the deepest generation, because children are deleted before their parents.
     let mut leaves = Vec::new();
     while !generation.is_empty() {
-        let open: Vec<TaskId> = generation
+        let open_task_ids: Vec<TaskId> = generation
             .iter()
             .filter(|task| task.is_open)
             .map(|task| task.id)
             .collect();
-        if !open.is_empty() {
-            return Ok(Some(TaskBatch::Open(open)));
+        if !open_task_ids.is_empty() {
+            return Ok(Some(TaskBatch::Open(open_task_ids)));
         }
         leaves = generation.iter().map(|task| task.id).collect();
         generation = find(sql, "parent = ANY(?1) ORDER BY parent, id", &list(&leaves)).await?;
@@ -162,13 +188,12 @@ pub async fn erase_some(
 
     sql.execute("DELETE FROM turns WHERE task = ANY(?1)", &list(&leaves))
         .await?;
-    Ok(Some(TaskBatch::Deleted(
-        Box::pin(delete(sql, &leaves)).await?.0,
-    )))
+    let (deleted, _) = Box::pin(delete(sql, &leaves)).await?;
+    Ok(Some(TaskBatch::Deleted(deleted)))
 }
 
-/// The children that a worker made for another client's task are part of that task, and become that
-/// client's.
+/// Transfers the ended child tasks that these workers created for another client's task to that
+/// client, because the children are part of that client's task. Returns how many were transferred.
 async fn transfer_children(
     sql: &Sql<'_>,
     tasks: &[SelectedTask],
@@ -186,10 +211,12 @@ async fn transfer_children(
     .await
 }
 
-/// Erases what repeats the content of these locked tasks, and releases their files. No later
-/// erasure could find either.
+/// Erases the messages, stored responses and webhook deliveries that repeat the content of these
+/// tasks, and releases the tasks' files. A later erasure could not find this data without the
+/// tasks. The tasks must be locked.
 pub async fn erase_copies(sql: &Sql<'_>, tasks: &[TaskId]) -> Result<(), Failure> {
     files::deletion::release(sql, tasks).await?;
+
     let ids = list(tasks);
     let handoffs: Vec<[u8; 16]> = sql
         .many(
@@ -216,8 +243,9 @@ pub async fn erase_copies(sql: &Sql<'_>, tasks: &[TaskId]) -> Result<(), Failure
     erase_older_deliveries(sql, tasks).await
 }
 
-/// A cancellation is still delivered, without content, because it may be the only way to release
-/// what the task has booked.
+/// Deletes the pending webhook deliveries about these tasks. A cancellation is still delivered,
+/// without its content, because the receiver may need it to release resources that the task
+/// reserved.
 async fn erase_deliveries(sql: &Sql<'_>, tasks: &[TaskId]) -> Result<(), Failure> {
     let values = values![
         Value::ids(tasks.iter().copied()),
@@ -249,10 +277,11 @@ async fn erase_deliveries(sql: &Sql<'_>, tasks: &[TaskId]) -> Result<(), Failure
         .map(drop)
 }
 
-/// Deliveries that an older node has queued have no subject, so their data is searched for these
-/// ids.
+/// Deletes the webhook deliveries about these ids that a node of an older release has queued. Those
+/// rows have no `subject`, so their data is searched for the ids.
 pub async fn erase_older_deliveries(
     sql: &Sql<'_>,
+
     ids: &[impl ToString + Sync],
 ) -> Result<(), Failure> {
     let rows: Vec<_> = ids
@@ -283,7 +312,8 @@ pub async fn erase_older_deliveries(
     .await
 }
 
-/// Locks tasks and their streams. Also waits for the responses that are being stored.
+/// Locks tasks and their streams. This also waits for transactions that are storing an idempotent
+/// response about one of the tasks.
 pub async fn lock(sql: &Sql<'_>, tasks: &[TaskId]) -> Result<(), Failure> {
     sql.lock(
         "SELECT 1 FROM streams WHERE task = ANY(?1) ORDER BY task FOR UPDATE",
@@ -297,25 +327,26 @@ pub async fn lock(sql: &Sql<'_>, tasks: &[TaskId]) -> Result<(), Failure> {
     .await
 }
 
-/// Like [`lock`], without the tasks that another transaction has locked. Returns those that it has
-/// locked.
+/// Like [`lock`], but skips the tasks that another transaction has locked. Returns the tasks that
+/// are now locked by this transaction.
 pub async fn try_lock(sql: &Sql<'_>, mut tasks: Vec<TaskId>) -> Result<Vec<TaskId>, Failure> {
     const TASKS: Lockable = Lockable {
         table: "tasks",
         key: "id",
         strength: "UPDATE",
     };
+
     let ids: Vec<_> = tasks.iter().map(|id| *id.as_bytes()).collect();
-    let (streams, rows) = try_join(
-        stream_expiry::STREAMS.try_lock(sql, ids.clone()),
+    let (busy_streams, busy_tasks) = try_join(
+        chunk_deletion::STREAMS.try_lock(sql, ids.clone()),
         TASKS.try_lock(sql, ids),
     )
     .await?;
-    tasks.retain(|id| !streams.contains(id.as_bytes()) && !rows.contains(id.as_bytes()));
+    tasks.retain(|id| !busy_streams.contains(id.as_bytes()) && !busy_tasks.contains(id.as_bytes()));
     Ok(tasks)
 }
 
-/// Like [`delete`]. A task that another transaction has locked is left for a later run.
+/// Like [`delete`], but leaves a task for a later run if another transaction has locked it.
 pub async fn delete_unlocked(
     sql: &Sql<'_>,
     tasks: &[TaskId],
@@ -323,38 +354,52 @@ pub async fn delete_unlocked(
     Box::pin(delete(sql, &try_lock(sql, tasks.to_vec()).await?)).await
 }
 
-/// Deletes as many of these ended, childless tasks as suit one transaction. Also returns whether
-/// that was all of them.
+struct WeighedTask {
+    task: DeletedTask,
+    has_chunks: bool,
+    /// See [`WEIGHT_PER_TASK`].
+    weight: usize,
+}
+
+/// Deletes as many of these tasks as fit into one transaction. The tasks must have ended and have
+/// no children. Returns the deleted tasks, and whether all tasks were deleted.
 pub async fn delete(sql: &Sql<'_>, tasks: &[TaskId]) -> Result<(Vec<DeletedTask>, bool), Failure> {
     lock(sql, tasks).await?;
-    let weighed = format!(
+    let query = format!(
         "SELECT id, client_owner, capability, has_chunks, {DOCUMENT_KIB} + {CHUNK_COUNT} FROM tasks WHERE id = ANY(?1)"
     );
     let read = |row: &mut Row<'_>| {
-        Ok((
-            DeletedTask {
+        Ok(WeighedTask {
+            task: DeletedTask {
                 id: row.take()?,
                 owner: row.take()?,
                 capability: row.take()?,
             },
-            row.take()?,
-            row.take()?,
-        ))
+            has_chunks: row.take()?,
+            weight: row.take()?,
+        })
     };
 
-    let found: Vec<(DeletedTask, bool, usize)> = sql.many(&weighed, &list(tasks), read).await?;
-    let count = found.len();
-    let mut room = WEIGHT_MIN.max(tasks.len() * WEIGHT_PER_TASK);
+    let found: Vec<WeighedTask> = sql.many(&query, &list(tasks), read).await?;
+    let found_count = found.len();
+    let mut remaining_weight = WEIGHT_MIN.max(tasks.len() * WEIGHT_PER_TASK);
     let mut deleted = Vec::new();
-    for (task, has_chunks, weight) in found {
-        if weight > room && !deleted.is_empty() {
+    for WeighedTask {
+        task,
+        has_chunks,
+        weight,
+    } in found
+    {
+        if weight > remaining_weight && !deleted.is_empty() {
             break;
         }
-        if weight > room && has_chunks {
-            stream_expiry::drop_chunks(sql, task.id, room).await?;
+        if weight > remaining_weight && has_chunks {
+            // The first task alone is too large, so this transaction only deletes some of its
+            // chunks.
+            chunk_deletion::drop_chunks(sql, task.id, remaining_weight).await?;
             return Ok((deleted, false));
         }
-        room = room.saturating_sub(weight);
+        remaining_weight = remaining_weight.saturating_sub(weight);
         deleted.push(task);
     }
 
@@ -364,10 +409,13 @@ pub async fn delete(sql: &Sql<'_>, tasks: &[TaskId]) -> Result<(Vec<DeletedTask>
     retries::remove(sql, &ids).await?;
     journals::erase(sql, &ids).await?;
     delete_rows(sql, &list(&ids)).await?;
-    let is_all = deleted.len() == count;
-    Ok((deleted, is_all))
+
+    let deleted_all = deleted.len() == found_count;
+    Ok((deleted, deleted_all))
 }
 
+/// Clears the references to these tasks, and deletes the tasks' rows from every table in the
+/// catalog.
 async fn delete_rows(sql: &Sql<'_>, tasks: &[Value<'_>]) -> Result<(), Failure> {
     for unlink in [
         "UPDATE negotiations SET task = NULL WHERE task = ANY(?1)",

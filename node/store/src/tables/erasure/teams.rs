@@ -1,4 +1,5 @@
-//! Takes erased agents, and what they wrote, out of teams.
+//! Removes erased agents from their teams, along with the votes that they opened and the entries
+//! that they wrote.
 
 use muster_actors::ports::store::erasure::AccountId;
 use muster_protocol::base::ids::{AgentId, EntryId, TeamId};
@@ -9,23 +10,24 @@ use crate::sql::pages::whole;
 use crate::sql::{Failure, Row, Sql, Value, values};
 use crate::tables::{idempotency, json_markers, teams};
 
-/// Each may have many search terms.
+/// The maximum number of entries that one transaction deletes. It is small, because each entry may
+/// have many rows in the search index.
 const ENTRIES_MAX: usize = 20;
 
-/// Removes these agents from one team, and all members if one of them owns it. Returns who is out
-/// of which team; nobody once there is no such team.
+/// Removes one of these agents from one team. If the agent owns the team, all members are removed.
+/// Returns the removed memberships, or an empty list once no team refers to any of the agents.
 pub async fn leave_some(
     sql: &Sql<'_>,
     agents: &[AccountId],
 ) -> Result<Vec<(TeamId, AgentId)>, Failure> {
-    let Some((id, agent)) = next_team(sql, agents).await? else {
+    let Some((team_id, agent)) = next_team(sql, agents).await? else {
         return Ok(Vec::new());
     };
 
     let mut team: Team = sql
         .one(
             "SELECT body FROM teams WHERE id = ?1 FOR UPDATE",
-            &values![id],
+            &values![team_id],
             |row| row.document(),
         )
         .await?;
@@ -40,31 +42,41 @@ pub async fn leave_some(
     team.votes.retain(|vote| !removed.contains(&vote.opened_by));
     team.version += 1;
     teams::save(sql, &team, &[], usize::MAX, usize::MAX).await?;
-    erase_entries(sql, id, agent).await?;
-    Ok(removed.into_iter().map(|member| (id, member)).collect())
+    erase_entries(sql, team_id, agent).await?;
+    Ok(removed
+        .into_iter()
+        .map(|member| (team_id, member))
+        .collect())
 }
 
-/// A team in which one of these agents is a member, has an entry or has opened a vote, and that
-/// agent.
+/// Finds a team in which one of these agents is a member, has written an entry or has opened a
+/// vote. Returns the team and that agent.
 async fn next_team(
     sql: &Sql<'_>,
     agents: &[AccountId],
 ) -> Result<Option<(TeamId, AgentId)>, Failure> {
     let read = |row: &mut Row<'_>| Ok((row.take()?, row.take()?));
-    let indexed = "SELECT team, agent FROM team_members WHERE agent = ANY(?1)
+    let select_member_or_author = "SELECT team, agent FROM team_members WHERE agent = ANY(?1)
         UNION ALL SELECT team, author FROM team_entries WHERE author = ANY(?1) LIMIT 1";
-    if let Some(found) = sql.optional(indexed, &list(agents), read).await? {
+    if let Some(found) = sql
+        .optional(select_member_or_author, &list(agents), read)
+        .await?
+    {
         return Ok(Some(found));
     }
 
+    // Votes are stored only in the team's document, so no index can find them.
     let mut parameters = Vec::new();
     for agent in agents.iter().copied().map(AgentId::from_bytes) {
-        parameters.push(Vec::from(values![agent, json_markers::vote_marker(agent)]));
+        parameters.push(Vec::from(values![
+            agent,
+            json_markers::like_pattern(&json_markers::vote_marker(agent))
+        ]));
     }
 
     let teams_with_votes = format!(
         "SELECT ?1::uuid, body FROM teams WHERE due_at > 0 AND {}",
-        json_markers::preselect("body", "?2")
+        json_markers::preselect_bytes("body", "?2")
     );
     let read_if_opener = |row: &mut Row<'_>| {
         let agent: AgentId = row.take()?;
@@ -85,6 +97,7 @@ async fn erase_entries(sql: &Sql<'_>, team: TeamId, author: AgentId) -> Result<(
     let deleted: Vec<(EntryId, i64)> = sql
         .many(delete, &values![team, author, ENTRIES_MAX], read)
         .await?;
+
     let entries = Value::ids(deleted.iter().map(|(id, _)| *id));
     sql.execute(
         "DELETE FROM team_terms WHERE team = ?1 AND entry = ANY(?2)",

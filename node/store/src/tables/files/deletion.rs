@@ -1,4 +1,8 @@
-//! Finds the files that nothing keeps, and deletes their rows.
+//! Finds the files that are no longer needed, and deletes their rows.
+//!
+//! A file is needed while it is attached to a task, or until the time `kept_until`. It is *due*
+//! when the time `due_at` has come to check this. A file that is not needed gets the state
+//! `discarded`, and is then deleted in small steps.
 
 use std::collections::HashMap;
 
@@ -10,26 +14,31 @@ use muster_protocol::files::file::StoredFile;
 use super::{COLUMNS, read};
 use crate::sql::{Failure, Row, Sql, Value, values};
 
-/// Pieces that one transaction deletes of each file. The embedded store overwrites them.
+/// The number of content pieces per file that one transaction deletes. It is small, because SQLite
+/// overwrites deleted data.
 const PIECES_MAX: usize = 4;
 
-/// A deletion that has failed is tried again after this time.
+/// A failed deletion is retried after this delay.
 const AGAIN_MS: i64 = 60_000;
 
+/// The condition that the task in a row of `task_files` exists. A file is attached before its task
+/// is stored, and storing the task can fail.
 const HAS_TASK: &str = "EXISTS (SELECT 1 FROM tasks t WHERE t.id = task_files.task)";
 
-/// Makes the files of these tasks due, before the tasks lose their content.
+/// Detaches the files of these tasks and makes the files due at once. Call this before erasing the
+/// tasks' content.
 pub async fn release(sql: &Sql<'_>, tasks: &[TaskId]) -> Result<(), Failure> {
     let tasks = [Value::ids(tasks.iter().copied())];
-    let held = "SELECT id FROM files WHERE id = ANY(ARRAY(SELECT file FROM task_files WHERE task = ANY(?1))) ORDER BY id FOR UPDATE";
-    let files: Vec<FileId> = sql.many(held, &tasks, |row| row.take()).await?;
+    let lock_files = "SELECT id FROM files WHERE id = ANY(ARRAY(SELECT file FROM task_files WHERE task = ANY(?1))) ORDER BY id FOR UPDATE";
+    let files: Vec<FileId> = sql.many(lock_files, &tasks, |row| row.take()).await?;
     if files.is_empty() {
         return Ok(());
     }
 
-    // A file that was uploaded again is about to be attached again.
-    let release = "UPDATE files SET due_at = ?2, kept_until = CASE WHEN is_attached THEN 0 ELSE kept_until END WHERE id = ANY(?1)";
-    sql.execute(release, &[Value::ids(files), AT_ONCE.into()])
+    // If `is_attached` is false, the file was uploaded again and is about to be attached to another
+    // task, so it keeps its `kept_until`.
+    let mark_due = "UPDATE files SET due_at = ?2, kept_until = CASE WHEN is_attached THEN 0 ELSE kept_until END WHERE id = ANY(?1)";
+    sql.execute(mark_due, &[Value::ids(files), AT_ONCE.into()])
         .await?;
     sql.execute("DELETE FROM task_files WHERE task = ANY(?1)", &tasks)
         .await
@@ -44,8 +53,9 @@ async fn is_held(sql: &Sql<'_>, id: FileId) -> Result<bool, Failure> {
     .await
 }
 
+/// Marks the selected files for deletion, and returns how many were marked.
 pub async fn discard(sql: &Sql<'_>, selection: &FileSelection) -> Result<usize, Failure> {
-    let (condition, asked): (_, Vec<Value<'_>>) = match selection {
+    let (condition, params): (_, Vec<Value<'_>>) = match selection {
         FileSelection::Unfinished(id) => ("id = ?1 AND state = 'uploading'", values![*id].into()),
         FileSelection::Unattached(id) => {
             sql.lock(
@@ -69,57 +79,72 @@ pub async fn discard(sql: &Sql<'_>, selection: &FileSelection) -> Result<usize, 
 
     sql.execute(
         &format!("UPDATE files SET state = 'discarded', due_at = {AT_ONCE} WHERE {condition}"),
-        &asked,
+        &params,
     )
     .await
 }
 
+/// Returns these clients' files that are marked for an immediate check, or whose deletion has
+/// begun.
 pub async fn released(
     sql: &Sql<'_>,
     clients: &[AgentId],
     now: Timestamp,
     limit: usize,
 ) -> Result<Vec<FileId>, Failure> {
-    // Twice the time, since another node's clock may be ahead. `coalesce` keeps the planner from
-    // reading all files of a client.
+    // The bound on `due_at` is twice the retry delay, because another node's clock may be ahead.
+    // `coalesce` keeps the planner from reading all files of a client.
     let query = format!(
         "SELECT id FROM files WHERE due_at IS NOT NULL AND due_at <= ?2 AND coalesce(client, id) = ANY(?1)
             AND (due_at = {AT_ONCE} OR state = 'discarded') ORDER BY due_at LIMIT ?3"
     );
-    let asked = [
+    let params = [
         Value::ids(clients.iter().copied()),
         now.plus_ms(2 * AGAIN_MS).into(),
         limit.into(),
     ];
-    sql.many(&query, &asked, |row| row.take()).await
+    sql.many(&query, &params, |row| row.take()).await
 }
 
-/// Returns the files that are to be deleted.
+struct DueFile {
+    file: StoredFile,
+    /// Whether the upload is complete and the file has not been discarded.
+    is_ready: bool,
+    retain_until: Timestamp,
+}
+
+/// The tasks to which a file is attached.
+struct FileAttachments {
+    has_stored_task: bool,
+    /// The latest time by which a task that does not exist yet may still be stored.
+    pending_until: Option<Timestamp>,
+}
+
+/// Checks whether these due files are still needed. Schedules the next check of each needed file,
+/// and discards and returns the others.
 pub async fn review(
     sql: &Sql<'_>,
     ids: &[FileId],
     now: Timestamp,
 ) -> Result<Vec<StoredFile>, Failure> {
-    let due = format!(
+    let lock_due_files = format!(
         "SELECT {COLUMNS}, state = 'ready', kept_until FROM files WHERE id = ANY(?1) AND (due_at <= ?2 OR state = 'discarded')
          ORDER BY id FOR UPDATE"
     );
-    let read_due = |row: &mut Row<'_>| Ok((read(row)?, row.take()?, row.take()?));
-    let found: Vec<(StoredFile, bool, Timestamp)> = sql
-        .many(
-            &due,
-            &[Value::ids(ids.iter().copied()), now.into()],
-            read_due,
-        )
-        .await?;
+    let read_due = |row: &mut Row<'_>| {
+        Ok(DueFile {
+            file: read(row)?,
+            is_ready: row.take()?,
+            retain_until: row.take()?,
+        })
+    };
+    let params = [Value::ids(ids.iter().copied()), now.into()];
+    let due_files = sql.many(&lock_due_files, &params, read_due).await?;
 
-    let ready = [
-        Value::ids(
-            found
-                .iter()
-                .filter(|(_, is_ready, _)| *is_ready)
-                .map(|(file, ..)| file.id),
-        ),
+    // Remove the attachments to tasks that were not stored in time.
+    let ready_files = due_files.iter().filter(|due_file| due_file.is_ready);
+    let ready_params = [
+        Value::ids(ready_files.map(|due_file| due_file.file.id)),
         now.into(),
     ];
 
@@ -127,48 +152,68 @@ pub async fn review(
         &format!(
             "DELETE FROM task_files WHERE file = ANY(?1) AND stored_by <= ?2 AND NOT {HAS_TASK}"
         ),
-        &ready,
+        &ready_params,
     )
     .await?;
 
-    let holders = format!(
+    let select_attachments = format!(
         "SELECT id, (SELECT 1 FROM task_files WHERE file = files.id AND {HAS_TASK} LIMIT 1) IS NOT NULL,
              (SELECT max(stored_by) FROM task_files WHERE file = files.id AND NOT {HAS_TASK}) FROM files WHERE id = ANY(?1)"
     );
-    let holders = sql
-        .many(&holders, &ready[..1], |row| {
-            Ok((row.take()?, (row.take()?, row.take()?)))
-        })
+    let read_attachments = |row: &mut Row<'_>| {
+        let file_id: FileId = row.take()?;
+        let attachments = FileAttachments {
+            has_stored_task: row.take()?,
+            pending_until: row.take()?,
+        };
+        Ok((file_id, attachments))
+    };
+    let rows = sql
+        .many(&select_attachments, &ready_params[..1], read_attachments)
         .await?;
-    let holders: HashMap<FileId, (bool, Option<Timestamp>)> = holders.into_iter().collect();
-    let mut kept = Vec::new();
-    let mut discarded = Vec::new();
+    let attachments_by_file: HashMap<FileId, FileAttachments> = rows.into_iter().collect();
 
-    for (file, _, kept_until) in found {
-        match holders.get(&file.id).copied() {
-            Some((true, next) | (_, next @ Some(_))) => {
-                kept.push(Vec::from(values![file.id, next]))
-            }
-            Some(_) if kept_until > now => kept.push(Vec::from(values![file.id, kept_until])),
-            _ => discarded.push(file),
+    let mut next_checks = Vec::new();
+    let mut discarded = Vec::new();
+    for DueFile {
+        file, retain_until, ..
+    } in due_files
+    {
+        // Only ready files have an entry. Any other due file is abandoned or already discarded.
+        let Some(attachments) = attachments_by_file.get(&file.id) else {
+            discarded.push(file);
+            continue;
+        };
+
+        if attachments.has_stored_task || attachments.pending_until.is_some() {
+            next_checks.push(Vec::from(values![file.id, attachments.pending_until]));
+        } else if retain_until > now {
+            next_checks.push(Vec::from(values![file.id, retain_until]));
+        } else {
+            discarded.push(file);
         }
     }
 
-    sql.defer_each("UPDATE files SET due_at = ?2 WHERE id IN (?1)", &kept)
-        .await?;
-    let asked = [
+    sql.defer_each(
+        "UPDATE files SET due_at = ?2 WHERE id IN (?1)",
+        &next_checks,
+    )
+    .await?;
+
+    let discard_params = [
         Value::ids(discarded.iter().map(|file| file.id)),
         now.plus_ms(AGAIN_MS).into(),
     ];
     sql.defer(
         "UPDATE files SET state = 'discarded', due_at = ?2 WHERE id = ANY(?1)",
-        &asked,
+        &discard_params,
     )
     .await?;
     Ok(discarded)
 }
 
-/// Returns whether the files are gone.
+/// Deletes some pieces of these discarded files, and the files' own rows once no pieces remain.
+/// Returns whether the deletion is complete.
 pub async fn delete_some(sql: &Sql<'_>, ids: &[FileId]) -> Result<bool, Failure> {
     let lock =
         "SELECT id FROM files WHERE id = ANY(?1) AND state = 'discarded' ORDER BY id FOR UPDATE";
@@ -180,15 +225,15 @@ pub async fn delete_some(sql: &Sql<'_>, ids: &[FileId]) -> Result<bool, Failure>
     }
 
     let pieces_max = PIECES_MAX * ids.len();
-    let asked = [Value::ids(ids), pieces_max.into()];
-    let some = "DELETE FROM file_pieces WHERE ctid = ANY(ARRAY(SELECT ctid FROM file_pieces WHERE file = ANY(?1) LIMIT ?2))";
-    if sql.execute(some, &asked).await? == pieces_max {
+    let params = [Value::ids(ids), pieces_max.into()];
+    let delete_pieces = "DELETE FROM file_pieces WHERE ctid = ANY(ARRAY(SELECT ctid FROM file_pieces WHERE file = ANY(?1) LIMIT ?2))";
+    if sql.execute(delete_pieces, &params).await? == pieces_max {
         return Ok(false);
     }
 
-    sql.defer("DELETE FROM task_files WHERE file = ANY(?1)", &asked[..1])
+    sql.defer("DELETE FROM task_files WHERE file = ANY(?1)", &params[..1])
         .await?;
-    sql.defer("DELETE FROM files WHERE id = ANY(?1)", &asked[..1])
+    sql.defer("DELETE FROM files WHERE id = ANY(?1)", &params[..1])
         .await
         .map(|()| true)
 }

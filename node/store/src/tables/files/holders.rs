@@ -1,4 +1,5 @@
-//! Which tasks hold a file, and so who may read it.
+//! Attaches files to tasks, and decides who may read a file. A file is readable by its owner and by
+//! those who can read a task to which the file is attached.
 
 use muster_actors::ports::store::StoreError;
 use muster_actors::ports::store::files::{Attachment, FileParty, FileReader, TaskScope};
@@ -8,7 +9,8 @@ use muster_protocol::files::file::StoredFile;
 use super::{COLUMNS, read};
 use crate::sql::{Failure, Sql, Value, values};
 
-/// Selects the tasks `t` that hold the file `?1`, and awaits a further condition.
+/// The beginning of a query for the tasks `t` to which the file `?1` is attached. The caller
+/// appends a condition.
 const HOLDERS: &str =
     "SELECT 1 FROM task_files f JOIN tasks t ON t.id = f.task WHERE f.file = ?1 AND";
 
@@ -28,6 +30,8 @@ async fn is_own(sql: &Sql<'_>, file: &StoredFile, party: &FileParty) -> Result<b
     })
 }
 
+/// Returns whether the file is attached to a task in `scope`, to a child of such a task, or to a
+/// task in the scope's conversation.
 async fn is_in_scope(sql: &Sql<'_>, file: FileId, scope: &TaskScope) -> Result<bool, Failure> {
     let query =
         format!("{HOLDERS} (t.id = ANY(?2) OR t.parent = ANY(?2) OR t.conversation = ?3) LIMIT 1");
@@ -42,9 +46,10 @@ async fn is_in_scope(sql: &Sql<'_>, file: FileId, scope: &TaskScope) -> Result<b
     .await
 }
 
-/// A party to a task's parent or root reads that task's stream, and so its files too.
+/// Returns whether `party` takes part in a task to which the file is attached. The task's parent
+/// and root count too, because whoever can read those can also read the task's stream.
 async fn is_party(sql: &Sql<'_>, file: FileId, party: &FileParty) -> Result<bool, Failure> {
-    let (condition, asked): (_, Vec<Value<'_>>) = match party {
+    let (condition, params): (_, Vec<Value<'_>>) = match party {
         FileParty::Agent(agent) => ("?2 IN (a.client, a.provider)", values![file, *agent].into()),
         FileParty::User(user) => (
             "?2 IN (a.client_owner, (SELECT owner FROM agents WHERE id = a.provider))",
@@ -59,23 +64,28 @@ async fn is_party(sql: &Sql<'_>, file: FileId, party: &FileParty) -> Result<bool
     let query = format!(
         "{HOLDERS} EXISTS (SELECT 1 FROM tasks a WHERE a.id IN (t.id, t.parent, t.root) AND {condition}) LIMIT 1"
     );
-    sql.exists(&query, &asked).await
+    sql.exists(&query, &params).await
 }
 
+/// Returns whether `reader` may read the file. A reader that acts for a task is limited to that
+/// task's scope, and to its own files that do not belong to a different end user.
 pub async fn may_read(
     sql: &Sql<'_>,
     file: &StoredFile,
     reader: &FileReader,
 ) -> Result<bool, Failure> {
-    let is_own = is_own(sql, file, &reader.party).await?;
+    let is_owner = is_own(sql, file, &reader.party).await?;
     let Some(scope) = &reader.task else {
-        return Ok(is_own || is_party(sql, file.id, &reader.party).await?);
+        return Ok(is_owner || is_party(sql, file.id, &reader.party).await?);
     };
-    let is_of_other_user =
+
+    let belongs_to_other_end_user =
         file.external_client.is_some() && file.external_client != scope.external_client;
-    Ok(is_own && !is_of_other_user || is_in_scope(sql, file.id, scope).await?)
+    Ok(is_owner && !belongs_to_other_end_user || is_in_scope(sql, file.id, scope).await?)
 }
 
+/// Attaches files to a task. If the reader may not read one of the files, changes nothing and
+/// returns that file's id.
 pub async fn attach(
     sql: &Sql<'_>,
     attachment: &Attachment,
@@ -87,23 +97,25 @@ pub async fn attach(
         stored_by,
         count_max,
     } = attachment;
+
     let ids = Value::ids(files.iter().copied());
     let lock = format!(
         "SELECT {COLUMNS} FROM files WHERE id = ANY(?1) AND state = 'ready' ORDER BY id FOR UPDATE"
     );
-    let found = sql.many(&lock, std::slice::from_ref(&ids), read).await?;
+    let stored_files = sql.many(&lock, std::slice::from_ref(&ids), read).await?;
 
     for id in files {
-        match found.iter().find(|file| file.id == *id) {
+        match stored_files.iter().find(|file| file.id == *id) {
             Some(file) if may_read(sql, file, reader).await? => {}
             _ => return Ok(Some(*id)),
         }
     }
 
-    let others = "SELECT count(*) FROM task_files WHERE task = ?1 AND file <> ALL(?2)";
-    if sql.count(others, &[(*task).into(), ids.clone()]).await? + files.len() as u64
-        > *count_max as u64
-    {
+    let count_other_files = "SELECT count(*) FROM task_files WHERE task = ?1 AND file <> ALL(?2)";
+    let other_count = sql
+        .count(count_other_files, &[(*task).into(), ids.clone()])
+        .await?;
+    if other_count + files.len() as u64 > *count_max as u64 {
         return Err(StoreError::LimitReached.into());
     }
 
@@ -115,7 +127,8 @@ pub async fn attach(
         .collect();
     sql.each(insert, &rows).await?;
 
-    // The review then removes the rows of tasks that were never stored.
+    // The task may not exist yet. Make the files due by the time `stored_by`, so that the
+    // attachments are removed if the task is never stored.
     let mark = "UPDATE files SET is_attached = true, due_at = CASE WHEN due_at < ?2 THEN due_at ELSE ?2 END WHERE id = ANY(?1)";
     sql.execute(mark, &[ids, (*stored_by).into()])
         .await

@@ -1,4 +1,4 @@
-//! Ownership of hosted agent classes.
+//! Records who owns each class of hosted agents, and who may access the class's instances.
 
 use muster_actors::ports::store::{AgentClass, ClassOwner, StoreError};
 use muster_protocol::hosted::frame::Access;
@@ -12,7 +12,10 @@ const SELECT: &str =
 fn read(row: &mut Row<'_>) -> Result<AgentClass, Failure> {
     let name = row.take()?;
     let owner = row.take()?;
-    let access = match (row.take()?, row.take()?) {
+
+    let needs_credential: bool = row.take()?;
+    let is_owner_only: bool = row.take()?;
+    let access = match (needs_credential, is_owner_only) {
         (false, _) => Access::Anyone,
         (true, false) => Access::Credential,
         (true, true) => Access::Owner,
@@ -46,34 +49,32 @@ pub async fn one(sql: &Sql<'_>, name: &str) -> Result<Option<AgentClass>, Failur
         .await
 }
 
+/// Assigns a new class to the first of `owners`, who may own up to `classes_max` classes. Updates
+/// the class's `access` if the class belongs to any of `owners`.
 pub async fn claim(
     sql: &Sql<'_>,
     name: &str,
     access: Access,
     owners: &[ClassOwner],
-    most: usize,
+    classes_max: usize,
 ) -> Result<AgentClass, Failure> {
-    let first = *owners.first().ok_or(StoreError::NotFound)?;
-    let claim =
+    let first_owner = *owners.first().ok_or(StoreError::NotFound)?;
+    let insert =
         "INSERT INTO hosted_classes (class, owner) VALUES (?1, ?2) ON CONFLICT (class) DO NOTHING";
-    if sql.execute(claim, &values![name, first]).await? > 0
-        && sql
-            .count(
-                "SELECT count(*) FROM hosted_classes WHERE owner = ?1",
-                &values![first],
-            )
-            .await?
-            > most as u64
-    {
-        return Err(StoreError::LimitReached.into());
+    let is_new = sql.execute(insert, &values![name, first_owner]).await? > 0;
+    if is_new {
+        let count_classes = "SELECT count(*) FROM hosted_classes WHERE owner = ?1";
+        if sql.count(count_classes, &values![first_owner]).await? > classes_max as u64 {
+            return Err(StoreError::LimitReached.into());
+        }
     }
 
     let mut class = one(sql, name).await?.ok_or(StoreError::NotFound)?;
     if class.access != access && owners.contains(&class.owner) {
-        let change =
+        let update =
             "UPDATE hosted_classes SET needs_credential = ?2, owner_only = ?3 WHERE class = ?1";
         sql.execute(
-            change,
+            update,
             &values![name, access != Access::Anyone, access == Access::Owner],
         )
         .await?;
@@ -108,10 +109,13 @@ pub async fn purge_table(
     sql.execute(&purge, &values![name, rows_max]).await
 }
 
+/// Deletes up to `rows_max` rows of a class's data, and returns how many. Once no data remains,
+/// deletes the class itself and returns 0.
 pub async fn purge(sql: &Sql<'_>, name: &str, rows_max: usize) -> Result<usize, Failure> {
-    // Delete the instances first, which fences off any node that still writes to them.
+    // Delete the instances first, so that any node that still runs an instance can no longer write.
     for table in ["hosted_instances", "hosted_timers", "hosted_pages"] {
-        if let purged @ 1.. = purge_table(sql, table, name, rows_max).await? {
+        let purged = purge_table(sql, table, name, rows_max).await?;
+        if purged > 0 {
             return Ok(purged);
         }
     }

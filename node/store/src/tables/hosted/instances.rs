@@ -1,5 +1,7 @@
-//! States and databases of hosted agents. Every write first locks the instance's row and checks its
-//! epoch.
+//! Stores the state of each instance of a hosted agent, and the pages of its SQLite database.
+//!
+//! Each time a node claims an instance, the instance gets a higher *epoch* number. A write by the
+//! node locks the instance's row and checks the epoch, which rejects the writes of a former owner.
 
 use muster_actors::ports::store::StoreError;
 use muster_protocol::base::json::Json;
@@ -13,34 +15,34 @@ use crate::sql::{Failure, Row, Sql, values};
 
 const OF_IT: &str = "class = ?1 AND name = ?2";
 
-/// The new epoch is at least the current time, so it rises even if the instance was deleted in
-/// between.
+/// Claims an instance with a new epoch and loads its data, or creates the instance. The epoch is at
+/// least the current time, so it keeps rising even if the instance is deleted and created again.
 pub async fn claim(
     sql: &Sql<'_>,
     key: &Key,
     now: Timestamp,
-    most: usize,
+    instances_max: usize,
 ) -> Result<Claimed, Failure> {
     let class = &*key.class;
     let name = &*key.name;
     let claim = format!(
         "UPDATE hosted_instances SET epoch = greatest(epoch + 1, ?3) WHERE {OF_IT} RETURNING epoch, state, pages"
     );
-    let known = sql
+    let existing = sql
         .optional(&claim, &values![class, name, now], |row| {
             Ok((row.take()?, read_state(row)?, row.take()?))
         })
         .await?;
 
-    let Some((epoch, state, size)) = known else {
-        return create(sql, key, now, most).await;
+    let Some((epoch, state, page_count)) = existing else {
+        return create(sql, key, now, instances_max).await;
     };
 
     let mut pages = Pages {
-        size,
+        size: page_count,
         ..Pages::default()
     };
-    if size > 0 {
+    if page_count > 0 {
         pages.put.extend(all_pages(sql, key).await?);
     }
 
@@ -70,26 +72,34 @@ async fn all_pages(sql: &Sql<'_>, key: &Key) -> Result<Vec<(u32, Vec<u8>)>, Fail
 pub async fn database(sql: &Sql<'_>, key: &Key) -> Result<Vec<u8>, Failure> {
     let mut file = Vec::new();
     for (number, page) in all_pages(sql, key).await? {
-        // SQLite need not write a page that is free.
+        // SQLite does not always write free pages, so fill any gap with zeros.
         file.resize(number as usize * PAGE_BYTES, 0);
         file.extend(page);
     }
     Ok(file)
 }
 
-async fn create(sql: &Sql<'_>, key: &Key, now: Timestamp, most: usize) -> Result<Claimed, Failure> {
-    let create = "INSERT INTO hosted_instances (class, name, epoch) VALUES (?1, ?2, ?3) ON CONFLICT (class, name) DO NOTHING";
-    if sql
-        .execute(create, &values![&*key.class, &*key.name, now])
-        .await?
-        == 0
-    {
+async fn create(
+    sql: &Sql<'_>,
+    key: &Key,
+    now: Timestamp,
+    instances_max: usize,
+) -> Result<Claimed, Failure> {
+    let insert = "INSERT INTO hosted_instances (class, name, epoch) VALUES (?1, ?2, ?3) ON CONFLICT (class, name) DO NOTHING";
+    let inserted = sql
+        .execute(insert, &values![&*key.class, &*key.name, now])
+        .await?;
+    if inserted == 0 {
         return Err(StoreError::Conflict.into());
     }
 
-    let count =
+    let increment_count =
         "UPDATE hosted_classes SET instances = instances + 1 WHERE class = ?1 AND instances < ?2";
-    if sql.execute(count, &values![&*key.class, most]).await? == 0 {
+    if sql
+        .execute(increment_count, &values![&*key.class, instances_max])
+        .await?
+        == 0
+    {
         return Err(StoreError::LimitReached.into());
     }
 
@@ -107,16 +117,18 @@ pub async fn exists(sql: &Sql<'_>, key: &Key) -> Result<bool, Failure> {
     .await
 }
 
+/// Returns an instance's epoch and state, or `None` if the instance does not exist.
 pub async fn state(sql: &Sql<'_>, key: &Key) -> Result<Option<(u64, Option<Json>)>, Failure> {
-    let read = format!("SELECT epoch, state FROM hosted_instances WHERE {OF_IT}");
-    sql.optional(&read, &values![&*key.class, &*key.name], |row| {
+    let query = format!("SELECT epoch, state FROM hosted_instances WHERE {OF_IT}");
+    sql.optional(&query, &values![&*key.class, &*key.name], |row| {
         Ok((row.take()?, read_state(row)?))
     })
     .await
 }
 
-/// A damaged state fails its instance. A host could not read the frame with that state, and would
-/// lose its other instances.
+/// Reads an instance's state, and fails if it is damaged. Otherwise the damaged JSON would be sent
+/// to the host (the process that runs the class's code), which could not parse the frame and would
+/// lose its other instances too.
 fn read_state(row: &mut Row<'_>) -> Result<Option<Json>, Failure> {
     let cell = row.cell()?;
     if !cell.bytes().is_empty() && !is_json(cell.bytes()) {
@@ -130,7 +142,8 @@ fn read_state(row: &mut Row<'_>) -> Result<Option<Json>, Failure> {
     cell.get()
 }
 
-/// Rejects a stale epoch, and blocks new claims until the transaction ends.
+/// Locks an instance's row, which blocks new claims until the transaction ends. Fails with `Fenced`
+/// if `epoch` is outdated.
 pub async fn fence(sql: &Sql<'_>, key: &Key, epoch: u64) -> Result<(), Failure> {
     let lock = format!("SELECT 1 FROM hosted_instances WHERE {OF_IT} AND epoch = ?3 FOR UPDATE");
     if sql
@@ -151,18 +164,12 @@ pub async fn save<'a>(
 ) -> Result<(), Failure> {
     let class = &*key.class;
     let name = &*key.name;
-    let save = format!(
+    let update = format!(
         "UPDATE hosted_instances SET state = coalesce(?4, state), pages = coalesce(?5, pages) WHERE {OF_IT} AND epoch = ?3"
     );
-    let size = change.pages.as_ref().map(|pages| pages.size);
-    if sql
-        .execute(
-            &save,
-            &values![class, name, epoch, change.state.as_ref(), size],
-        )
-        .await?
-        == 0
-    {
+    let page_count = change.pages.as_ref().map(|pages| pages.size);
+    let params = values![class, name, epoch, change.state.as_ref(), page_count];
+    if sql.execute(&update, &params).await? == 0 {
         return Err(StoreError::Fenced.into());
     }
 
@@ -175,30 +182,30 @@ pub async fn save<'a>(
         &values![class, name, pages.size],
     )
     .await?;
-    let put = "INSERT INTO hosted_pages (class, name, number, page) VALUES (?1, ?2, ?3, ?4)
+
+    let upsert_page = "INSERT INTO hosted_pages (class, name, number, page) VALUES (?1, ?2, ?3, ?4)
         ON CONFLICT (class, name, number) DO UPDATE SET page = excluded.page";
     let rows: Vec<_> = pages
         .put
         .iter()
         .map(|(number, page)| values![class, name, *number, page].to_vec())
         .collect();
-    sql.each(put, &rows).await.map(drop)
+    sql.each(upsert_page, &rows).await.map(drop)
 }
 
+/// Deletes an instance that has no state, database or timers, unless it has been claimed again.
 pub async fn tidy(sql: &Sql<'_>, key: &Key, epoch: u64) -> Result<(), Failure> {
-    let tidy = format!(
+    let statement = format!(
         "DELETE FROM hosted_instances WHERE {OF_IT} AND epoch = ?3 AND state IS NULL AND pages = 0
         AND NOT EXISTS (SELECT 1 FROM hosted_timers WHERE {OF_IT})"
     );
-    if sql
-        .execute(&tidy, &values![&*key.class, &*key.name, epoch])
-        .await?
-        > 0
-    {
-        discount(sql, key).await
-    } else {
-        Ok(())
+    let deleted = sql
+        .execute(&statement, &values![&*key.class, &*key.name, epoch])
+        .await?;
+    if deleted > 0 {
+        discount(sql, key).await?;
     }
+    Ok(())
 }
 
 pub async fn delete(sql: &Sql<'_>, key: &Key, epoch: u64) -> Result<(), Failure> {
@@ -206,13 +213,13 @@ pub async fn delete(sql: &Sql<'_>, key: &Key, epoch: u64) -> Result<(), Failure>
     remove(sql, key).await
 }
 
+/// Deletes an instance and its data, regardless of which node has claimed it.
 pub async fn remove(sql: &Sql<'_>, key: &Key) -> Result<(), Failure> {
-    let remove = format!("DELETE FROM hosted_instances WHERE {OF_IT}");
-    if sql
-        .execute(&remove, &values![&*key.class, &*key.name])
-        .await?
-        == 0
-    {
+    let statement = format!("DELETE FROM hosted_instances WHERE {OF_IT}");
+    let deleted = sql
+        .execute(&statement, &values![&*key.class, &*key.name])
+        .await?;
+    if deleted == 0 {
         return Err(StoreError::NotFound.into());
     }
 

@@ -1,4 +1,9 @@
-//! Scheduled method calls of hosted agents.
+//! Stores the timers of hosted agents. A timer is a scheduled call of one of an instance's methods.
+//!
+//! The column `at` is the time for which the call is scheduled. `wakes_at` starts with the same
+//! value. A node that runs the timer *leases* it by moving `wakes_at` to the end of the lease, so
+//! the timer is due again if the node dies. `likeness` is a hash by which equivalent timers are
+//! recognized. An `epoch` identifies the caller's claim on the instance.
 
 use muster_actors::ports::store::{DueTimer, NewTimer, StoreError};
 use muster_protocol::base::json::Json;
@@ -12,47 +17,59 @@ use crate::damage::Damage;
 use crate::sql::{Failure, Row, Sql, Value, values};
 use crate::tables::row_counts;
 
-/// `None` if it is damaged, which must not stop the timers that are read with it.
+/// Reads a timer. Returns `None` if it is damaged, so that the other timers in the result still
+/// run.
 fn read_timer(row: &mut Row<'_>) -> Result<Option<Timer>, Failure> {
     row.cell()?
         .document_unless(Damage::somewhere_in("hosted_timers"))
 }
 
-/// Stores a timer, or returns an existing equivalent one.
-pub async fn set(sql: &Sql<'_>, key: &Key, epoch: u64, set: &NewTimer) -> Result<Timer, Failure> {
+/// Stores a timer. If the request is idempotent and an equivalent timer exists, returns that timer
+/// instead.
+pub async fn set(
+    sql: &Sql<'_>,
+    key: &Key,
+    epoch: u64,
+    new_timer: &NewTimer,
+) -> Result<Timer, Failure> {
     fence(sql, key, epoch).await?;
     let class = &*key.class;
     let name = &*key.name;
-    let likeness = set.timer.likeness();
-    if set.is_idempotent {
-        let alike = "SELECT body FROM hosted_timers WHERE class = ?1 AND name = ?2 AND likeness = ?3 AND id <> ?4 LIMIT 1";
-        let ending = set.ending.as_deref().unwrap_or_default();
-        if let Some(known) = sql
-            .optional(alike, &values![class, name, &likeness, ending], |row| {
-                row.document()
-            })
+    let likeness = new_timer.timer.likeness();
+
+    if new_timer.is_idempotent {
+        let select_equivalent = "SELECT body FROM hosted_timers WHERE class = ?1 AND name = ?2 AND likeness = ?3 AND id <> ?4 LIMIT 1";
+        // A timer whose final run is in progress is about to be deleted, so it cannot be reused.
+        let finishing_timer_id = new_timer.ending.as_deref().unwrap_or_default();
+        if let Some(existing) = sql
+            .optional(
+                select_equivalent,
+                &values![class, name, &likeness, finishing_timer_id],
+                |row| row.document(),
+            )
             .await?
         {
-            return Ok(known);
+            return Ok(existing);
         }
     }
 
-    let replaced = "SELECT 1 FROM hosted_timers WHERE class = ?1 AND name = ?2 AND id = ?3";
-    if row_counts::of(
+    let select_same_id = "SELECT 1 FROM hosted_timers WHERE class = ?1 AND name = ?2 AND id = ?3";
+    let timer_count = row_counts::of(
         sql,
         row_counts::HOSTED_TIMERS,
         format!("{class}/{name}").as_bytes(),
     )
-    .await?
-        >= set.most
+    .await?;
+    // At the limit, a timer may still replace the timer with the same id.
+    if timer_count >= new_timer.most
         && !sql
-            .exists(replaced, &values![class, name, &*set.timer.id])
+            .exists(select_same_id, &values![class, name, &*new_timer.timer.id])
             .await?
     {
         return Err(StoreError::LimitReached.into());
     }
 
-    let timer = &set.timer;
+    let timer = &new_timer.timer;
     let insert = "INSERT INTO hosted_timers (class, name, id, at, number, wakes_at, likeness, body)
         VALUES (?1, ?2, ?3, ?4, ?5, ?4, ?6, ?7)
         ON CONFLICT (class, name, id) DO UPDATE SET at = excluded.at, number = excluded.number,
@@ -62,29 +79,30 @@ pub async fn set(sql: &Sql<'_>, key: &Key, epoch: u64, set: &NewTimer) -> Result
         name,
         &*timer.id,
         timer.at,
-        set.number,
+        new_timer.number,
         &likeness,
         Json::of(timer)
     ];
+
     sql.execute(insert, &values).await?;
     Ok(timer.clone())
 }
 
-/// Timers of an instance.
+/// Returns a page of an instance's timers in the order in which they fire, or only the timer `id`.
 pub async fn list(
     sql: &Sql<'_>,
     key: &Key,
     id: Option<&str>,
     skip: u32,
-    most: usize,
+    limit: usize,
 ) -> Result<Vec<Timer>, Failure> {
-    let all =
+    let query =
         "SELECT body FROM hosted_timers WHERE class = ?1 AND name = ?2 AND (?3::text IS NULL OR id = ?3)
         ORDER BY at, number LIMIT ?4 OFFSET ?5";
     let timers = sql
         .many(
-            all,
-            &values![&*key.class, &*key.name, id, most, skip],
+            query,
+            &values![&*key.class, &*key.name, id, limit, skip],
             read_timer,
         )
         .await?;
@@ -94,10 +112,10 @@ pub async fn list(
 pub async fn cancel(sql: &Sql<'_>, key: &Key, epoch: u64, id: &str) -> Result<bool, Failure> {
     fence(sql, key, epoch).await?;
     let cancel = "DELETE FROM hosted_timers WHERE class = ?1 AND name = ?2 AND id = ?3";
-    Ok(sql
+    let deleted = sql
         .execute(cancel, &values![&*key.class, &*key.name, id])
-        .await?
-        > 0)
+        .await?;
+    Ok(deleted > 0)
 }
 
 /// Selects each instance's earliest due timer, unless another of its timers is running.
@@ -121,21 +139,21 @@ pub async fn is_any_due(
     .await
 }
 
-/// Leases the timers that are due.
+/// Leases up to `limit` due timers until the time `until`.
 pub async fn take(
     sql: &Sql<'_>,
     classes: &[SmolStr],
     now: Timestamp,
     until: Timestamp,
-    most: usize,
+    limit: usize,
 ) -> Result<Vec<DueTimer>, Failure> {
     let due = format!(
         "SELECT t.ctid {DUE} ORDER BY t.wakes_at LIMIT ?3 FOR NO KEY UPDATE OF t SKIP LOCKED"
     );
-    let take = format!(
+    let lease = format!(
         "UPDATE hosted_timers SET wakes_at = ?4 WHERE ctid = ANY(ARRAY({due})) RETURNING class, name, number, body"
     );
-    let values = [now.into(), texts(classes), most.into(), until.into()];
+    let values = [now.into(), texts(classes), limit.into(), until.into()];
     let read = |row: &mut Row<'_>| {
         let key = Key {
             class: row.take::<&str>()?.into(),
@@ -145,22 +163,18 @@ pub async fn take(
         Ok(read_timer(row)?.map(|timer| DueTimer { key, number, timer }))
     };
 
-    Ok(sql
-        .many(&take, &values, read)
-        .await?
-        .into_iter()
-        .flatten()
-        .collect())
+    let timers = sql.many(&lease, &values, read).await?;
+    Ok(timers.into_iter().flatten().collect())
 }
 
-/// Extends the leases of timers.
+/// Extends the leases of these timers to `until`.
 pub async fn keep<'a>(
     sql: &Sql<'_>,
-    taken: &'a [DueTimer],
+    leased: &'a [DueTimer],
     until: Timestamp,
 ) -> Result<(), Failure> {
     // Matching on `at` skips a timer that has run and been rescheduled.
-    let keep = "UPDATE hosted_timers SET wakes_at = ?6
+    let update = "UPDATE hosted_timers SET wakes_at = ?6
         WHERE class = ?1 AND name = ?2 AND id = ?3 AND number = ?4 AND at = ?5";
     let row = |DueTimer { key, timer, number }: &'a DueTimer| {
         values![
@@ -173,28 +187,33 @@ pub async fn keep<'a>(
         ]
         .to_vec()
     };
-    let rows: Vec<_> = taken.iter().map(row).collect();
-    sql.each(keep, &rows).await?;
+
+    let rows: Vec<_> = leased.iter().map(row).collect();
+    sql.each(update, &rows).await?;
     Ok(())
 }
 
-pub async fn end(sql: &Sql<'_>, taken: &DueTimer, next: Option<&Timer>) -> Result<(), Failure> {
-    let class = &*taken.key.class;
-    let name = &*taken.key.name;
-    let id = &*taken.timer.id;
-    let number = taken.number;
+/// Reschedules a timer that has fired as `next`, or deletes it. Does nothing if the timer was
+/// replaced in the meantime, which changes its `number`.
+pub async fn end(sql: &Sql<'_>, leased: &DueTimer, next: Option<&Timer>) -> Result<(), Failure> {
+    let class = &*leased.key.class;
+    let name = &*leased.key.name;
+    let id = &*leased.timer.id;
+    let number = leased.number;
+
     if let Some(next) = next {
-        let again = "UPDATE hosted_timers SET at = ?5, wakes_at = ?5, body = ?6
+        let reschedule = "UPDATE hosted_timers SET at = ?5, wakes_at = ?5, body = ?6
             WHERE class = ?1 AND name = ?2 AND id = ?3 AND number = ?4";
         sql.execute(
-            again,
+            reschedule,
             &values![class, name, id, number, next.at, Json::of(next)],
         )
         .await?;
     } else {
-        let drop =
+        let delete =
             "DELETE FROM hosted_timers WHERE class = ?1 AND name = ?2 AND id = ?3 AND number = ?4";
-        sql.execute(drop, &values![class, name, id, number]).await?;
+        sql.execute(delete, &values![class, name, id, number])
+            .await?;
     }
 
     Ok(())

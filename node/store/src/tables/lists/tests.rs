@@ -15,6 +15,7 @@ use crate::conformance::{add_agent, user};
 use crate::sql::Value;
 use crate::sql::statement::{for_postgres, for_sqlite};
 use crate::tables::tasks::columns::LISTED;
+use crate::tables::tasks::lists::{TaskList, filtered};
 
 /// Rows of each table for each pair of agents.
 const HISTORY: u64 = 20_000;
@@ -174,11 +175,15 @@ fn lists(dialect: Dialect, cast: &Cast) -> Vec<(String, List, u64, usize)> {
     let user = Some(cast.user);
     let long = COUNTED_MAX;
     let page = ROWS as usize;
-    let tasks = |filter| {
-        tasks::filtered(tasks::TaskList::new(dialect, true), &filter).build("tasks", &LISTED)
-    };
+    let tasks = |filter| filtered(TaskList::new(dialect, true), &filter).build("tasks", &LISTED);
     let hirings = |filter| super::hirings(dialect, "id, status", &filter);
-    let negotiations = |filter| super::negotiations(dialect, &filter);
+    let negotiations = |filter| {
+        super::negotiations(
+            dialect,
+            crate::tables::deals::negotiations::COLUMNS,
+            &filter,
+        )
+    };
     let mut lists = Vec::new();
 
     for (whose, agent, user) in [("an agent's", agent, None), ("a user's", None, user)] {

@@ -1,8 +1,9 @@
-//! Moves messages from a mailbox to the queue of their recipient's handler.
+//! Turns messages into tasks. If an agent has registered a handler for a type of message, each such
+//! message is delivered as a task for that handler, and is not pushed to the agent's sockets.
 //!
-//! A send holds a shared lock on its recipient's row, and a new handler an exclusive one. So a
-//! message is either stored after the handler and sees it, or before it and is part of the backlog
-//! that the handler takes over.
+//! Sending a message takes a shared lock on the recipient's row, and registering a handler takes an
+//! exclusive lock. A message is therefore either stored after the handler and sees the handler, or
+//! is stored before it and belongs to the backlog that the new handler takes over.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -26,19 +27,17 @@ const BACKLOG_PAGE: usize = 100;
 /// The owner and the handlers of each recipient.
 pub type Recipients = HashMap<AgentId, (Option<UserId>, Handlers)>;
 
+/// Takes a shared lock on these agents, and returns their owners and handlers.
 pub async fn lock_recipients(sql: &Sql<'_>, ids: Vec<AgentId>) -> Result<Recipients, Failure> {
     let query =
         "SELECT id, owner, handlers FROM agents WHERE id = ANY(?1) ORDER BY id FOR KEY SHARE";
     let read = |row: &mut Row<'_>| Ok((row.take()?, (row.take()?, agents::read_handlers(row)?)));
-    Ok(sql
-        .many(query, &[Value::ids(ids)], read)
-        .await?
-        .into_iter()
-        .collect())
+    let recipients = sql.many(query, &[Value::ids(ids)], read).await?;
+    Ok(recipients.into_iter().collect())
 }
 
-/// Creates a task for each of these stored messages that has a handler, and hides the message from
-/// sockets.
+/// Creates a task for each of these stored messages that has a handler, and marks the message as
+/// delivered, so that it is not pushed to sockets.
 pub async fn start(
     sql: &Sql<'_>,
     messages: &[&Message],
@@ -72,69 +71,77 @@ pub async fn start(
     )
     .await?;
 
-    let hide = "UPDATE messages SET open = false, status = 'delivered', delivered_at = coalesce(delivered_at, ?2) WHERE id = ANY(?1)";
+    // Each task has the same id as its message.
+    let mark_delivered = "UPDATE messages SET open = false, status = 'delivered', delivered_at = coalesce(delivered_at, ?2) WHERE id = ANY(?1)";
     sql.defer(
-        hide,
+        mark_delivered,
         &[Value::ids(tasks.iter().map(|task| task.id)), now.into()],
     )
     .await
 }
 
-/// Starts the agent's next waiting messages that have a handler. Returns the seq to continue after,
-/// if there may be more.
-async fn start_backlog(sql: &Sql<'_>, agent: &Agent, after: u64) -> Result<Option<u64>, Failure> {
+/// Creates tasks for the next page of an agent's open messages that have a handler. If there may be
+/// more messages, returns the sequence number after which to continue.
+async fn start_backlog(
+    sql: &Sql<'_>,
+    agent: &Agent,
+    after_seq: u64,
+) -> Result<Option<u64>, Failure> {
     let query = format!(
         "SELECT {COLUMNS} FROM messages INDEXED BY messages_open
         WHERE to_agent = ?1 AND open = true AND seq > ?2 AND kind = ANY(?3) AND expires_at > ?4 ORDER BY seq LIMIT ?5 FOR NO KEY UPDATE"
     );
     let kinds = Value::Texts(agent.handlers.message_types().collect());
-    let waiting = sql
+    let open_messages = sql
         .many(
             &query,
-            &values![agent.id, after, kinds, agent.updated_at, BACKLOG_PAGE],
+            &values![agent.id, after_seq, kinds, agent.updated_at, BACKLOG_PAGE],
             read_mail,
         )
         .await?;
 
-    let messages: Vec<&Message> = waiting.iter().map(|mail| &mail.message).collect();
+    let messages: Vec<&Message> = open_messages.iter().map(|mail| &mail.message).collect();
     let recipients = Recipients::from([(agent.id, (agent.owner, agent.handlers.clone()))]);
     start(sql, &messages, &recipients, agent.updated_at).await?;
-    Ok(waiting.get(BACKLOG_PAGE - 1).map(|mail| mail.seq))
+    Ok(open_messages.get(BACKLOG_PAGE - 1).map(|mail| mail.seq))
 }
 
-/// Updates an agent. Its new message handlers take over what waits for them, and get that before
-/// any later message.
-pub async fn update_agent(store: &SqlStore, read: Agent, new: Agent) -> StoreResult<()> {
-    let has_new_handler = new
+/// Updates an agent. If the agent has new message handlers, they receive the messages that are
+/// already waiting, ahead of any later message.
+pub async fn update_agent(store: &SqlStore, previous: Agent, updated: Agent) -> StoreResult<()> {
+    let has_new_handler = updated
         .handlers
         .message_types()
-        .any(|kind| read.handlers.for_message(kind).is_none());
-    let new = Arc::new(new);
-    let start = has_new_handler.then_some(0);
+        .any(|kind| previous.handlers.for_message(kind).is_none());
+    let updated = Arc::new(updated);
+    let first_cursor = if has_new_handler { Some(0) } else { None };
 
-    // Most of a long backlog moves in small transactions, so that the exclusive lock is short.
-    let mut next = start;
-    while let Some(after) = next {
-        let agent = new.clone();
+    // Most of a long backlog is moved in small transactions first, so that the final transaction
+    // holds its exclusive lock only briefly.
+    let mut cursor = first_cursor;
+    while let Some(after_seq) = cursor {
+        let agent = updated.clone();
         let page = transaction!(|sql| {
             agents::lock(sql, agent.id).await?;
-            start_backlog(sql, &agent, after).await
+            start_backlog(sql, &agent, after_seq).await
         });
-        next = store.write(page).await?;
+        cursor = store.write(page).await?;
     }
 
     let update = transaction!(|sql| {
         if has_new_handler {
             sql.lock(
                 "SELECT 1 FROM agents WHERE id = ?1 FOR UPDATE",
-                &values![read.id],
+                &values![previous.id],
             )
             .await?;
         }
-        agents::update_agent(sql, &read, &new).await?;
-        let mut next = start;
-        while let Some(after) = next {
-            next = start_backlog(sql, &new, after).await?;
+
+        agents::update_agent(sql, &previous, &updated).await?;
+
+        let mut cursor = first_cursor;
+        while let Some(after_seq) = cursor {
+            cursor = start_backlog(sql, &updated, after_seq).await?;
         }
         Ok(())
     });

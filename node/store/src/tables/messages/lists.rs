@@ -1,4 +1,5 @@
-//! Message lists and recipients' backlogs.
+//! Lists the messages of an agent or user, and measures the backlog of a recipient. The *party* of
+//! a filter is the agent or user whose messages are listed.
 
 use muster_actors::ports::store::{MessageFilter, Page, PageRequest, Party, Waiting};
 use muster_protocol::base::ids::AgentId;
@@ -8,93 +9,101 @@ use super::{COLUMNS, lost, read_mail};
 use crate::sql::pages::{counting, page, page_rows, place_after, place_bytes};
 use crate::sql::{Failure, Row, Sql, Value, values};
 
-/// Whether the filter can match the party's (sent, received) messages.
+/// Returns whether the filter can match messages that the party has sent, and whether it can match
+/// messages that the party has received.
 fn sides(filter: &MessageFilter) -> (bool, bool) {
-    let Party::Agent(own) = filter.party else {
+    let Party::Agent(agent) = filter.party else {
         return (true, true);
     };
 
     match (filter.from, filter.to) {
         (None, None) => (true, true),
-        (Some(from), _) if from == own => (true, false),
-        (_, Some(to)) if to == own => (false, true),
+        (Some(from), _) if from == agent => (true, false),
+        (_, Some(to)) if to == agent => (false, true),
         (Some(_), None) => (false, true),
         (None, Some(_)) => (true, false),
         (Some(_), Some(_)) => (false, false),
     }
 }
 
-/// The count and list queries with their parameters; the caller appends the list's cursor and
-/// limit. They contain only the requested filters and query each side separately, so that each uses
-/// its index; a combined query would scan the table.
+/// Returns the query for the total, the query for a page, and their parameters. For the page, the
+/// caller appends the cursor and the limit to the parameters.
+///
+/// The queries contain only the requested filters. They select sent and received messages
+/// separately, so that each subquery uses its own index. A combined condition would scan the table.
 pub fn statements(filter: &MessageFilter) -> (String, String, Vec<Value<'static>>) {
-    let (party, own) = match filter.party {
+    let (party, is_party) = match filter.party {
         Party::Agent(agent) => (agent.into(), "= ?1"),
         Party::User(user) => (user.into(), "IN (SELECT id FROM agents WHERE owner = ?1)"),
     };
     let mut values = vec![party];
     let mut conditions = String::new();
-    let mut add = |column: &str, value: Option<Value<'static>>| {
+    let mut add_filter = |column: &str, value: Option<Value<'static>>| {
         if let Some(value) = value {
             values.push(value);
             conditions += &format!(" AND {column} = ?{}", values.len());
         }
     };
 
-    add("from_agent", filter.from.map(Into::into));
-    add("to_agent", filter.to.map(Into::into));
-    add("kind", filter.kind.clone().map(Into::into));
-    add("status", filter.status.map(|status| status.as_str().into()));
-    add("lost", filter.status.and_then(lost).map(Into::into));
+    add_filter("from_agent", filter.from.map(Into::into));
+    add_filter("to_agent", filter.to.map(Into::into));
+    add_filter("kind", filter.kind.clone().map(Into::into));
+    add_filter("status", filter.status.map(|status| status.as_str().into()));
+    add_filter("lost", filter.status.and_then(lost).map(Into::into));
     let is_queued = filter.status == Some(MessageStatus::Queued);
     if is_queued {
         conditions += " AND open = true";
     }
 
-    // SQLite would otherwise pick the narrower index of all messages. For a sender it reads the
-    // whole index of open messages, which is usually far shorter than that sender's history.
+    // SQLite would otherwise pick an index of all messages, which has fewer columns. For a sender,
+    // the query scans the entire index of open messages, but that is usually far shorter than the
+    // sender's history.
     let table = if is_queued {
         "messages INDEXED BY messages_open"
     } else {
         "messages"
     };
 
-    let not_sent = format!(" AND NOT (from_agent {own})");
-    let sides = match sides(filter) {
+    let not_sent = format!(" AND NOT (from_agent {is_party})");
+    let sources = match sides(filter) {
         (true, true) => {
             vec![
-                format!("{table} WHERE from_agent {own}"),
-                format!("{table} WHERE to_agent {own}{not_sent}"),
+                format!("{table} WHERE from_agent {is_party}"),
+                format!("{table} WHERE to_agent {is_party}{not_sent}"),
             ]
         }
-        (true, false) => vec![format!("{table} WHERE from_agent {own}")],
-        _ => vec![format!("{table} WHERE to_agent {own}")],
+        (true, false) => vec![format!("{table} WHERE from_agent {is_party}")],
+        _ => vec![format!("{table} WHERE to_agent {is_party}")],
     };
 
-    let counted = sides
+    let count_union = sources
         .iter()
-        .map(|side| format!("SELECT seq FROM {side}{conditions}"))
+        .map(|source| format!("SELECT seq FROM {source}{conditions}"))
         .collect::<Vec<_>>()
         .join(" UNION ALL ");
-    let after = values.len() + 1;
-    let rows = values.len() + 2;
+    let cursor_parameter = values.len() + 1;
+    let limit_parameter = values.len() + 2;
 
-    // A page does not exclude the first side's messages from the second, where it would pass over
-    // all of them.
-    let newest = |side: &String| {
-        let side = side.replace(&not_sent, "");
+    // Unlike the count, the page query does not exclude sent messages from the received ones,
+    // because it would have to skip over all of them. `UNION` removes the duplicates.
+    let select_newest = |source: &String| {
+        let source = source.replace(&not_sent, "");
         format!(
-            "SELECT * FROM (SELECT seq FROM {side}{conditions} AND seq < ?{after} ORDER BY seq DESC LIMIT ?{rows}) AS side"
+            "SELECT * FROM (SELECT seq FROM {source}{conditions} AND seq < ?{cursor_parameter} ORDER BY seq DESC LIMIT ?{limit_parameter}) AS side"
         )
     };
 
-    let listing = format!(
-        "SELECT {COLUMNS} FROM messages WHERE seq = ANY(ARRAY(SELECT seq FROM ({}) AS sides ORDER BY seq DESC LIMIT ?{rows}))
-         ORDER BY seq DESC", sides.iter().map(newest).collect::<Vec<_>>().join(" UNION "));
-    (counting(&format!("({counted}) AS sides")), listing, values)
+    let page_query = format!(
+        "SELECT {COLUMNS} FROM messages WHERE seq = ANY(ARRAY(SELECT seq FROM ({}) AS sides ORDER BY seq DESC LIMIT ?{limit_parameter}))
+         ORDER BY seq DESC", sources.iter().map(select_newest).collect::<Vec<_>>().join(" UNION "));
+    (
+        counting(&format!("({count_union}) AS sides")),
+        page_query,
+        values,
+    )
 }
 
-/// Messages, newest first.
+/// Returns a page of the messages that match a filter, newest first.
 pub async fn list(
     sql: &Sql<'_>,
     filter: &MessageFilter,
@@ -108,10 +117,12 @@ pub async fn list(
         });
     }
 
-    let (counting, listing, mut values) = statements(filter);
-    let total = sql.count(&counting, &values).await?;
+    let (count_query, page_query, mut values) = statements(filter);
+    let total = sql.count(&count_query, &values).await?;
+
     values.extend(values![place_after(request), page_rows(request)]);
-    let items = sql.many(&listing, &values, read_mail).await?;
+    let items = sql.many(&page_query, &values, read_mail).await?;
+
     let page = page(items, request.limit, total, |mail| place_bytes(mail.seq));
     let items = page.items.into_iter().map(|mail| mail.message).collect();
     Ok(Page {
@@ -121,23 +132,25 @@ pub async fn list(
     })
 }
 
-/// Reads only the index of open messages, not the table.
+/// The query for the number and size of a recipient's waiting messages, by sender. It includes the
+/// messages that have become tasks for a handler. It reads only the index of open messages, not the
+/// table `messages`.
 pub const WAITING: &str = "SELECT from_agent, count(*), sum(bytes)::bigint FROM
         (SELECT * FROM (SELECT from_agent, bytes FROM messages INDEXED BY messages_open WHERE to_agent = ?1 AND open = true
             ORDER BY seq LIMIT ?2) AS oldest
          UNION ALL SELECT from_agent, bytes FROM handled_messages WHERE to_agent = ?1) AS waiting
     GROUP BY from_agent";
 
-/// A recipient's backlog, by sender.
+/// Measures a recipient's backlog, counting at most `limit` open messages.
 pub async fn waiting(
     sql: &Sql<'_>,
-    to: AgentId,
-    most: usize,
-    heavy: (usize, usize),
+    recipient: AgentId,
+    limit: usize,
+    heavy_threshold: (usize, usize),
 ) -> Result<Waiting, Failure> {
     let read = |row: &mut Row<'_>| Ok((row.take::<AgentId>()?, (row.take()?, row.take()?)));
-    let senders = sql.many(WAITING, &values![to, most], read).await?;
-    Ok(Waiting::of(senders.into_iter(), heavy))
+    let senders = sql.many(WAITING, &values![recipient, limit], read).await?;
+    Ok(Waiting::of(senders.into_iter(), heavy_threshold))
 }
 
 #[cfg(test)]

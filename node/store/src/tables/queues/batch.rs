@@ -1,5 +1,10 @@
-//! The transaction of a batch: reads what the [`Assigner`] asks for, and writes what it has
-//! decided.
+//! Runs a batch, which is one transaction that stores new tasks, applies workers' requests and
+//! assigns queued tasks to workers. The [`Assigner`] makes all decisions. This file reads the rows
+//! that the assigner needs, and writes the results.
+//!
+//! A *job* is a queue entry, usually a task, and a *lane* is one queue. A *scan* reads the next
+//! jobs of a lane for idle workers. A *limit counter* tracks how much of a rule's limit is in use,
+//! and the jobs that a limit blocks are moved to a *wait lane*.
 
 use std::collections::{BTreeSet, HashSet};
 use std::sync::Arc;
@@ -24,7 +29,7 @@ use super::{blocked, keys, workers};
 use crate::logs::journals;
 use crate::sql::locks::Locks;
 use crate::sql::{Failure, Sql};
-use crate::tables::outcomes::KnownOutcomes;
+use crate::tables::agents::outcomes::KnownOutcomes;
 use crate::tables::rules::RuleCache;
 use crate::tables::rules::allowances::Allowances;
 use crate::tables::rules::batch::Loader;
@@ -32,7 +37,7 @@ use crate::tables::tasks::jobs::{self, Assumptions, QueueChanges, locks, positio
 use crate::tables::tasks::{cleanups, events, steps, waits};
 use crate::tables::{conversations, rules};
 
-/// What a batch is decided by, apart from its own rows.
+/// The cached rules and the locking mode with which a batch runs.
 #[derive(Clone, Copy)]
 pub struct Setting<'a> {
     pub rules: &'a Rulebook,
@@ -40,8 +45,8 @@ pub struct Setting<'a> {
     pub locks: Locks,
 }
 
-/// Fails with `Conflict` if the rules are no longer the stored ones, or if a first webhook was
-/// added.
+/// Runs a batch. Fails with `Conflict` if the cached rules are out of date, or if the first webhook
+/// has been added since they were cached.
 pub async fn apply(
     sql: &Sql<'_>,
     batch: &Batch,
@@ -56,42 +61,48 @@ pub async fn apply(
         cache,
         locks,
     };
-    let mut rest = None;
+
+    // When skipping locks, postpone the tasks whose rows another transaction has locked.
+    let mut unblocked_batch = None;
     let mut deferred = HashSet::new();
     if locks == Locks::Skip {
         let blocked = Box::pin(blocked::find(sql, batch, rules)).await?;
         if !batch.may_defer && !blocked.tasks.is_empty() {
             return Err(StoreError::Locked.into());
         }
-        rest = Some(blocked.rest_of(batch));
+        unblocked_batch = Some(blocked.rest_of(batch));
         deferred = blocked.tasks;
     }
 
-    let batch = rest.as_ref().unwrap_or(batch);
-    let limited = submissions(batch, rules)
+    let batch = unblocked_batch.as_ref().unwrap_or(batch);
+    let open_task_counters = submissions(batch, rules)
         .iter()
         .flat_map(|task| rules::open::allowances_of(rules, task))
         .collect();
-    let open_limits = Box::pin(rules::open::lock(sql, rules, limited, batch.now)).await?;
+    let open_limits =
+        Box::pin(rules::open::lock(sql, rules, open_task_counters, batch.now)).await?;
+
     let outcomes = Box::pin(KnownOutcomes::read(sql, ending_agents(batch), locks));
-    let deciding = Box::pin(decide(sql, batch, rules, &mut loader, open_limits));
+    let decisions = Box::pin(decide(sql, batch, rules, &mut loader, open_limits));
     let (outcomes, decided) = match locks {
-        Locks::Wait => try_join(outcomes, deciding).await?,
-        // Deciding may then roll back to a savepoint, which would also undo a statement that ran
-        // beside it.
-        Locks::Skip => (outcomes.await?, deciding.await?),
+        Locks::Wait => try_join(outcomes, decisions).await?,
+        // In this mode, `decide` may roll back to a savepoint, which would also undo a concurrent
+        // statement.
+        Locks::Skip => (outcomes.await?, decisions.await?),
     };
 
     let (mut jobs, mut rule_changes, result) = decided;
     let mut result = BatchResult { deferred, ..result };
     locks::read_inputs(sql, &mut jobs).await?;
 
-    // All at once: each fence that is found missing costs an attempt.
-    let with_parts = jobs
+    // Streams that still need parts from the server must be detached from their journals (shared
+    // buffers for new chunks). Detach them all at once, because each detachment that has to wait
+    // for a journal's writer can restart the transaction.
+    let ended_with_server_parts = jobs
         .iter()
         .filter(|job| job.work.waits.parts > 0 && job.has_just_ended() && job.last_seq.is_none());
-    let with_parts = with_parts.map(|job| job.id).collect();
-    Box::pin(journals::detach(sql, with_parts)).await?;
+    let ended_with_server_parts = ended_with_server_parts.map(|job| job.id).collect();
+    Box::pin(journals::detach(sql, ended_with_server_parts)).await?;
     Box::pin(steps::batch::write(sql, batch, &mut jobs)).await?;
     Box::pin(events::batch::write(sql, &result.deliveries, batch.now)).await?;
 
@@ -103,6 +114,7 @@ pub async fn apply(
     read_earlier_output(sql, &mut jobs).await?;
     let cleanups = Box::pin(cleanups::apply(sql, &jobs, batch.now)).await?;
     jobs.extend(cleanups);
+
     let queue = QueueChanges {
         positions: positions::take(sql, &jobs, &batch.floors, batch.now).await?,
         heartbeat: batch.heartbeat.as_ref(),
@@ -142,7 +154,8 @@ pub async fn apply(
     Ok(result)
 }
 
-/// The agents whose calls may count for their reputation.
+/// Returns the agents that complete or fail a task in this batch, which may change their
+/// reputation.
 fn ending_agents(batch: &Batch) -> Vec<AgentId> {
     let agents = batch.events.iter().filter_map(|(_, event)| match event {
         Event::Call(worker, _, Act::Complete(_) | Act::Fail { .. } | Act::GiveUp(_)) => {
@@ -153,6 +166,7 @@ fn ending_agents(batch: &Batch) -> Vec<AgentId> {
     agents.collect::<BTreeSet<_>>().into_iter().collect()
 }
 
+/// Locks and reads the rows that the assigner needs, and lets the assigner make its decisions.
 async fn decide(
     sql: &Sql<'_>,
     batch: &Batch,
@@ -161,23 +175,24 @@ async fn decide(
     open_limits: Vec<AllowanceId>,
 ) -> Result<(Vec<Job>, RuleChanges, BatchResult), Failure> {
     let claimants = batch.claimants();
-    let uncounted = claimants
+    let agents_without_claim_count = claimants
         .iter()
         .copied()
         .filter(|agent| !batch.claims.contains_key(agent))
         .collect();
-    let (mut jobs, candidates, claims, taken_keys) = try_join4(
+    let (mut jobs, candidates, claims, used_keys) = try_join4(
         locks::of_events(sql, batch),
         workers::candidates(sql, &claimants, batch.now),
-        workers::count_claims(sql, uncounted),
+        workers::count_claims(sql, agents_without_claim_count),
         keys::taken(sql, batch),
     )
     .await?;
 
     Box::pin(steps::batch::read(sql, batch, &mut jobs)).await?;
     let inboxes = Box::pin(events::batch::read(sql, batch, &jobs)).await?;
+
     let mut assigner = Assigner::new(batch, rules, candidates, claims);
-    assigner.skip_repeated(taken_keys);
+    assigner.skip_repeated(used_keys);
     assigner.inboxes = inboxes;
     apply_events(sql, batch, &mut assigner, loader, jobs, open_limits).await?;
     assigner.want_allowances_after_events();
@@ -187,19 +202,19 @@ async fn decide(
             .want_due(rules::batch::due(sql, batch.now).await?);
     }
 
-    // The first scan's rows are read first, so that their allowances are locked together with the
-    // others.
+    // The first scan runs before the limit counters are loaded, so that the counters for its jobs
+    // are locked together with the others.
     let mut scans = batch.scans.iter();
-    let mut found = read_scan(sql, &mut assigner, scans.next()).await?;
+    let mut scanned = read_scan(sql, &mut assigner, scans.next()).await?;
     load_allowances(sql, &mut assigner, loader).await?;
     assigner.count_new_room();
 
     loop {
-        if let Some(found) = found {
-            Box::pin(assign_scanned(sql, &mut assigner, loader, found)).await?;
+        if let Some(scanned) = scanned {
+            Box::pin(assign_scanned(sql, &mut assigner, loader, scanned)).await?;
         }
         let Some(scan) = scans.next() else { break };
-        found = read_scan(sql, &mut assigner, Some(scan)).await?;
+        scanned = read_scan(sql, &mut assigner, Some(scan)).await?;
         load_allowances(sql, &mut assigner, loader).await?;
     }
 
@@ -231,8 +246,8 @@ async fn apply_events(
     open_limits: Vec<AllowanceId>,
 ) -> Result<(), Failure> {
     conversations::batch::read(sql, batch, &jobs, &mut assigner.relations).await?;
-    // The conversations are locked by now, so the counts agree with the turns that a new one may
-    // replace.
+    // The conversations are now locked, so the counts of open tasks are consistent with the
+    // conversation turns that a new turn may replace.
     assigner.relations.open_counts = Box::pin(rules::open::read(
         sql,
         assigner.admission.rules(),
@@ -242,8 +257,8 @@ async fn apply_events(
 
     assigner.want_allowances_for_events(&jobs);
     if assigner.admission.has_wanted() {
-        // Whoever has one of them may be waiting for an allowance, so they must be locked before
-        // those.
+        // Related tasks must be locked before the limit counters. Another transaction may have
+        // locked such a task and be waiting for a counter, which would cause a deadlock.
         Box::pin(locks::relatives(
             sql,
             jobs.iter().flat_map(Job::relatives).collect(),
@@ -265,30 +280,33 @@ async fn apply_events(
     Ok(())
 }
 
-/// A scan with the locked rows at the front of its lane.
+/// A scan together with the jobs that it has locked.
 struct Found<'a> {
     scan: &'a Scan,
     cursor: Cursor<'a>,
     rows: Vec<(Place, Option<Job>)>,
 }
 
-/// `None` if the scan's workers have no free slot any more.
+/// Locks the next jobs of a lane. Returns `None` if there is no scan, or if the scan's workers are
+/// all busy by now.
 async fn read_scan<'a>(
     sql: &Sql<'_>,
     assigner: &mut Assigner<'a>,
     scan: Option<&'a Scan>,
 ) -> Result<Option<Found<'a>>, Failure> {
-    let Some((scan, cursor)) = scan.and_then(|scan| Some((scan, assigner.begin_scan(scan)?)))
-    else {
+    let Some(scan) = scan else {
+        return Ok(None);
+    };
+    let Some(cursor) = assigner.begin_scan(scan) else {
         return Ok(None);
     };
 
     let rows = locks::front(sql, scan, cursor.limit).await?;
-    let unlocked = rows
+    let unlocked_conversations = rows
         .iter()
         .filter_map(|(_, job)| assigner.relations.missing_conversation(job.as_ref()?))
         .collect();
-    conversations::batch::try_lock(sql, unlocked, &mut assigner.relations).await?;
+    conversations::batch::try_lock(sql, unlocked_conversations, &mut assigner.relations).await?;
 
     for agent in assigner.unknown_loads(&cursor, &rows) {
         assigner.set_leased_load(agent, workers::leased_load(sql, agent).await?);
@@ -308,19 +326,22 @@ async fn assign_scanned(
         mut rows,
     }: Found<'_>,
 ) -> Result<(), Failure> {
-    // While a lock is held for long, the next poll is soon enough for the rows that it keeps.
-    if let Some(position) = assigner
-        .skip_undecidable(&mut rows)
-        .filter(|_| loader.locks == Locks::Wait)
+    // Jobs that were skipped because of a lock are normally scanned again soon. In `Skip` mode,
+    // some lock is being held for a long time, so those jobs are left to the next regular poll.
+    if let Some(position) = assigner.skip_undecidable(&mut rows)
+        && loader.locks == Locks::Wait
     {
         assigner.scan_again(scan.lane, position);
     }
 
     assigner.assign_queued(&mut cursor, rows);
+
+    // Idle workers can also claim direct tasks, which are addressed to their agent and not queued.
     if assigner.wants_direct(&cursor) {
         let jobs = locks::claimable_direct(sql, scan.lane, cursor.limit).await?;
-        jobs.iter()
-            .for_each(|job| assigner.admission.want(job, Purpose::Decide));
+        for job in &jobs {
+            assigner.admission.want(job, Purpose::Decide);
+        }
         load_allowances(sql, assigner, loader).await?;
         assigner.assign_direct(&mut cursor, jobs);
     }
@@ -329,7 +350,8 @@ async fn assign_scanned(
     Ok(())
 }
 
-/// Reads where earlier attempts left the tasks that were just claimed again.
+/// For each task that was just claimed again, reads the stream position and checkpoint that its
+/// earlier attempts left behind.
 async fn read_earlier_output(sql: &Sql<'_>, jobs: &mut [Job]) -> Result<(), Failure> {
     let mut reads = Vec::new();
     for job in jobs {
@@ -343,7 +365,8 @@ async fn read_earlier_output(sql: &Sql<'_>, jobs: &mut [Job]) -> Result<(), Fail
     sql.pipelined(reads).await.map(drop)
 }
 
-/// The states that an earlier attempt has kept do not count.
+/// Reads one task's stream position and checkpoint. For a conversation turn, also deletes the
+/// conversation state that an earlier attempt saved, which must not become visible.
 async fn read_output_of(sql: &Sql<'_>, job: &mut Job) -> Result<(), Failure> {
     let last_seq = waits::last_seq(sql, job.id, job.work.waits.parts);
     let (last_seq, checkpoint) = try_join(last_seq, waits::checkpoint(sql, job.id)).await?;

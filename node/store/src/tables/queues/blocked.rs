@@ -1,8 +1,9 @@
-//! Finds the parts of a batch that would wait for another transaction, and locks the tasks of all
-//! its other parts.
+//! Finds the tasks of a batch (one transaction that changes many tasks) that would have to wait for
+//! another transaction's locks, and locks the rows of all the other tasks. The dispatcher postpones
+//! the blocked tasks to a later batch.
 //!
-//! The dispatcher keeps the skipped events for a later batch. A row that many tasks share is seldom
-//! free, so it is skipped only if an old transaction has locked it.
+//! Some rows, such as a ledger account, are shared by many tasks and are locked most of the time.
+//! Such a row counts as blocked only if a long-running transaction has locked it.
 
 use std::collections::{BTreeMap, HashSet};
 
@@ -22,7 +23,7 @@ use crate::tables::conversations;
 use crate::tables::rules::{allowances, open};
 use crate::tables::tasks::columns::{WITHOUT_INPUT, read_task};
 
-type Id = [u8; 16];
+type RowId = [u8; 16];
 
 const CONVERSATIONS: Lockable = Lockable {
     table: "conversations",
@@ -44,7 +45,7 @@ const ENTRIES: Lockable = Lockable {
     key: "id",
     strength: "UPDATE",
 };
-/// A task's foreign keys take these two.
+/// Writing a task locks rows of `agents` and `users` through its foreign keys.
 const AGENTS: Lockable = Lockable {
     table: "agents",
     key: "id",
@@ -71,86 +72,97 @@ const ACCOUNTS: SharedRows = SharedRows {
     condition: "kind IN ('agent', 'user', 'escrow', 'fees')",
 };
 
+/// The tasks and agents for which a batch needs a row that another transaction has locked.
 pub struct Blocked {
     pub tasks: HashSet<TaskId>,
     workers: Vec<AgentId>,
 }
 
 impl Blocked {
+    /// Returns a copy of the batch that does not involve the blocked tasks and agents.
     pub fn rest_of(&self, batch: &Batch) -> Batch {
         let mut rest = batch.without(&self.tasks);
-        // An agent at its limit gets no task.
+        // A blocked agent is treated as having the maximum number of claims, so that it gets no
+        // task.
         rest.claims
             .extend(self.workers.iter().map(|agent| (*agent, batch.claims_max)));
         rest
     }
 }
 
-/// By kind of row: each row, with a task that needs it.
+/// The rows that a batch must lock, by table. Each row is paired with the task that needs it, or
+/// with `None` if it is the row of an agent that wants to claim tasks.
 #[derive(Default)]
-struct NeededRows(BTreeMap<Lockable, Vec<(Id, Option<TaskId>)>>);
+struct NeededRows(BTreeMap<Lockable, Vec<(RowId, Option<TaskId>)>>);
 
 impl NeededRows {
-    fn add(&mut self, kind: Lockable, row: &Id, task: TaskId) {
+    fn add(&mut self, kind: Lockable, row: &RowId, task: TaskId) {
         self.0.entry(kind).or_default().push((*row, Some(task)));
     }
 
+    /// Adds the task row and queue entry of `job` as rows that `task` needs.
     fn add_job(&mut self, job: TaskId, task: TaskId) {
-        [TASKS, ENTRIES]
-            .into_iter()
-            .for_each(|kind| self.add(kind, job.as_bytes(), task));
+        for kind in [TASKS, ENTRIES] {
+            self.add(kind, job.as_bytes(), task);
+        }
     }
 
     fn add_task(&mut self, task: &Task) {
-        [task.client, task.provider]
-            .iter()
-            .for_each(|agent| self.add(AGENTS, agent.as_bytes(), task.id));
-        task.client_owner
-            .iter()
-            .for_each(|user| self.add(USERS, user.as_bytes(), task.id));
-        task.cleanup()
-            .and_then(|cleanup| cleanup.next)
-            .into_iter()
-            .for_each(|next| self.add_job(next, task.id));
+        for agent in [task.client, task.provider] {
+            self.add(AGENTS, agent.as_bytes(), task.id);
+        }
+        if let Some(user) = task.client_owner {
+            self.add(USERS, user.as_bytes(), task.id);
+        }
+        if let Some(next_cleanup) = task.cleanup().and_then(|cleanup| cleanup.next) {
+            self.add_job(next_cleanup, task.id);
+        }
 
         let Some(links) = task.queue.as_ref().map(|record| &record.links) else {
             return;
         };
 
-        links
-            .conversation
-            .iter()
-            .for_each(|id| self.add(CONVERSATIONS, id.as_bytes(), task.id));
-        links
-            .ancestors
-            .iter()
-            .for_each(|ancestor| self.add_job(*ancestor, task.id));
+        if let Some(conversation) = links.conversation {
+            self.add(CONVERSATIONS, conversation.as_bytes(), task.id);
+        }
+        for ancestor in &links.ancestors {
+            self.add_job(*ancestor, task.id);
+        }
     }
 }
 
-/// By kind of shared row: each row, with a task that needs it.
+/// The shared rows that a batch needs, by table. Each row is paired with the task that needs it.
 #[derive(Default)]
-struct NeededSharedRows(BTreeMap<SharedRows, Vec<(Id, TaskId)>>);
+struct NeededSharedRows(BTreeMap<SharedRows, Vec<(RowId, TaskId)>>);
 
 impl NeededSharedRows {
-    fn add(&mut self, kind: SharedRows, rows: impl IntoIterator<Item = Id>, task: TaskId) {
+    fn add(&mut self, kind: SharedRows, rows: impl IntoIterator<Item = RowId>, task: TaskId) {
         self.0
             .entry(kind)
             .or_default()
             .extend(rows.into_iter().map(|row| (row, task)));
     }
 
-    fn add_allowances(&mut self, of: &Task, rules: &Rulebook, now: Timestamp, task: TaskId) {
-        // A claim does not lock a budget that fails.
-        let needs = rules.needs(of, now).into_iter().flatten();
-        let locked = needs.filter(|need| !need.bound.fails());
+    /// Adds the counters of the rule limits that apply to `limited_task`, as rows that `task`
+    /// needs.
+    fn add_allowances(
+        &mut self,
+        limited_task: &Task,
+        rules: &Rulebook,
+        now: Timestamp,
+        task: TaskId,
+    ) {
+        // A claim does not lock the counter of a budget that fails tasks instead of delaying them.
+        let limits = rules.needs(limited_task, now).into_iter().flatten();
+        let locked = limits.filter(|limit| !limit.bound.fails());
         self.add(
             allowances::SHARED_ROWS,
-            locked.map(|need| need.allowance),
+            locked.map(|limit| limit.allowance),
             task,
         );
     }
 
+    /// Adds the rows that ending the task would update: reputation, payment budgets and accounts.
     fn add_ending(&mut self, task: &Task) {
         let provider = *task.provider.as_bytes();
         self.add(OUTCOMES, [provider], task.id);
@@ -161,29 +173,29 @@ impl NeededSharedRows {
         );
 
         if task.payment.escrow == Escrow::Held {
-            let fees = (task.payment.fee.micros() > 0).then_some([0; 16]);
+            let fee_account = (task.payment.fee.micros() > 0).then_some([0; 16]);
             let parties = [*task.id.as_bytes(), *task.client.as_bytes(), provider];
             let owner = task.client_owner.map(|user| *user.as_bytes());
             self.add(
                 ACCOUNTS,
-                parties.into_iter().chain(owner).chain(fees),
+                parties.into_iter().chain(owner).chain(fee_account),
                 task.id,
             );
         }
     }
 }
 
-/// The open tasks that a change of these may signal: the turns of their conversations, and all
-/// descendants. Each comes with the task that may signal it.
+/// Returns the open tasks that may be affected by a change to one of `tasks`, each with the id of
+/// that task. These are the open turns of the same conversation, and all descendants.
 async fn relatives(sql: &Sql<'_>, tasks: &[&Task]) -> Result<Vec<(Task, TaskId)>, Failure> {
     let conversations = tasks.iter().filter_map(|task| task.turn_of()).collect();
     let open_turns = conversations::batch::open_turns(sql, conversations).await?;
-    let mut firsts = Vec::new();
-    let mut sources = Vec::new();
+    let mut start_ids = Vec::new();
+    let mut source_ids = Vec::new();
     for task in tasks {
         let turns = task.turn_of().and_then(|id| open_turns.get(&id));
-        firsts.extend(turns.into_iter().flatten().copied().chain([task.id]));
-        sources.resize(firsts.len(), task.id);
+        start_ids.extend(turns.into_iter().flatten().copied().chain([task.id]));
+        source_ids.resize(start_ids.len(), task.id);
     }
 
     let query = format!(
@@ -192,42 +204,49 @@ async fn relatives(sql: &Sql<'_>, tasks: &[&Task]) -> Result<Vec<(Task, TaskId)>
          SELECT {}, source FROM family JOIN tasks ON id = member WHERE member <> source",
         *WITHOUT_INPUT
     );
-    sql.many(&query, &[Value::ids(firsts), Value::ids(sources)], |row| {
-        Ok((read_task(row)?, row.take()?))
-    })
+    sql.many(
+        &query,
+        &[Value::ids(start_ids), Value::ids(source_ids)],
+        |row| Ok((read_task(row)?, row.take()?)),
+    )
     .await
 }
 
+/// Finds the blocked tasks and agents of a batch, and locks the rows that are free.
 pub async fn find(sql: &Sql<'_>, batch: &Batch, rules: &Rulebook) -> Result<Blocked, Failure> {
-    let of_named = format!("SELECT {} FROM tasks WHERE id = ANY(?1)", *WITHOUT_INPUT);
-    let stored = sql
+    let query = format!("SELECT {} FROM tasks WHERE id = ANY(?1)", *WITHOUT_INPUT);
+    let stored_tasks = sql
         .many(
-            &of_named,
+            &query,
             &[Value::ids(batch.affected_tasks(|_| true))],
             read_task,
         )
         .await?;
-    let new: Vec<&Task> = batch.additions().filter_map(|job| job.task()).collect();
+    let new_tasks: Vec<&Task> = batch.additions().filter_map(|job| job.task()).collect();
     let may_end: HashSet<TaskId> = batch
         .affected_tasks(|event| !event.is_upkeep() || matches!(event, Event::Tick))
         .collect();
-    let mut signalling: Vec<&Task> = stored
+    let mut tasks_affecting_relatives: Vec<&Task> = stored_tasks
         .iter()
         .filter(|task| may_end.contains(&task.id))
         .collect();
 
     let mut needed = NeededRows::default();
     let mut shared = NeededSharedRows::default();
-    signalling.iter().for_each(|task| shared.add_ending(task));
-    signalling.extend(&new);
-    for (relative, task) in relatives(sql, &signalling).await? {
+    for task in &tasks_affecting_relatives {
+        shared.add_ending(task);
+    }
+    tasks_affecting_relatives.extend(&new_tasks);
+    for (relative, task) in relatives(sql, &tasks_affecting_relatives).await? {
         needed.add_job(relative.id, task);
         shared.add_allowances(&relative, rules, batch.now, task);
     }
-    for task in stored.iter().chain(new) {
+
+    for task in stored_tasks.iter().chain(new_tasks) {
         needed.add_task(task);
         shared.add_allowances(task, rules, batch.now, task.id);
     }
+
     for task in submissions(batch, rules) {
         shared.add(
             allowances::SHARED_ROWS,
@@ -237,31 +256,34 @@ pub async fn find(sql: &Sql<'_>, batch: &Batch, rules: &Rulebook) -> Result<Bloc
             task.id,
         );
     }
+
     for task in batch.affected_tasks(|_| true) {
         needed.add(STREAMS, task.as_bytes(), task);
         needed.add_job(task, task);
     }
-    batch
-        .new_turns
-        .iter()
-        .for_each(|turn| needed.add(CONVERSATIONS, turn.conversation.id.as_bytes(), turn.job.id));
-    needed.0.entry(AGENTS).or_default().extend(
-        batch
-            .claimants()
-            .iter()
-            .map(|agent| (*agent.as_bytes(), None)),
-    );
-
-    let mut trying = Vec::new();
-    for (kind, rows) in &needed.0 {
-        trying.push(kind.try_lock(sql, rows.iter().map(|(row, _)| *row).collect()));
+    for turn in &batch.new_turns {
+        needed.add(CONVERSATIONS, turn.conversation.id.as_bytes(), turn.job.id);
     }
+
+    let agent_rows = needed.0.entry(AGENTS).or_default();
+    for agent in batch.claimants() {
+        agent_rows.push((*agent.as_bytes(), None));
+    }
+
+    let mut lock_attempts = Vec::new();
+    for (kind, rows) in &needed.0 {
+        lock_attempts.push(kind.try_lock(sql, rows.iter().map(|(row, _)| *row).collect()));
+    }
+
     let mut blocked = Blocked {
         tasks: HashSet::new(),
         workers: Vec::new(),
     };
-    for (rows, busy) in needed.0.values().zip(sql.pipelined(trying).await?) {
-        for (row, task) in rows.iter().filter(|(row, _)| busy.contains(row)) {
+    for (rows, locked_by_others) in needed.0.values().zip(sql.pipelined(lock_attempts).await?) {
+        for (row, task) in rows
+            .iter()
+            .filter(|(row, _)| locked_by_others.contains(row))
+        {
             match task {
                 Some(task) => _ = blocked.tasks.insert(*task),
                 None => blocked.workers.push(AgentId::from_bytes(*row)),
@@ -270,21 +292,22 @@ pub async fn find(sql: &Sql<'_>, batch: &Batch, rules: &Rulebook) -> Result<Bloc
     }
 
     for (kind, rows) in shared.0 {
-        let stalled = kind
+        let long_locked = kind
             .stalled(sql, rows.iter().map(|(row, _)| *row).collect())
             .await?;
         blocked.tasks.extend(
             rows.iter()
-                .filter(|(row, _)| stalled.contains(row))
+                .filter(|(row, _)| long_locked.contains(row))
                 .map(|(_, task)| *task),
         );
     }
+
     keep_together(batch, &mut blocked.tasks);
     Ok(blocked)
 }
 
-/// A child is added together with its parent's event, and the turns of a conversation are added in
-/// their order.
+/// Also blocks the tasks that cannot proceed without a blocked task. A new child and its parent's
+/// request must be stored together, and the turns of a conversation must be added in order.
 fn keep_together(batch: &Batch, blocked: &mut HashSet<TaskId>) {
     let children = || {
         batch
@@ -292,21 +315,22 @@ fn keep_together(batch: &Batch, blocked: &mut HashSet<TaskId>) {
             .iter()
             .filter_map(|(parent, event)| Some((*parent, event.new_child()?)))
     };
-    let parents: Vec<_> = children()
+    let blocked_parents: Vec<_> = children()
         .filter(|(_, child)| blocked.contains(child))
         .map(|(parent, _)| parent)
         .collect();
-    blocked.extend(parents);
+    blocked.extend(blocked_parents);
 
-    let orphans: Vec<_> = children()
+    let blocked_children: Vec<_> = children()
         .filter(|(parent, _)| blocked.contains(parent))
         .map(|(_, child)| child)
         .collect();
-    blocked.extend(orphans);
-    let mut waiting = HashSet::new();
+    blocked.extend(blocked_children);
+
+    let mut blocked_conversations = HashSet::new();
     for turn in &batch.new_turns {
-        if blocked.contains(&turn.job.id) || waiting.contains(&turn.conversation.id) {
-            waiting.insert(turn.conversation.id);
+        if blocked.contains(&turn.job.id) || blocked_conversations.contains(&turn.conversation.id) {
+            blocked_conversations.insert(turn.conversation.id);
             blocked.insert(turn.job.id);
         }
     }

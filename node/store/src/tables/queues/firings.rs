@@ -1,4 +1,5 @@
-//! The transaction of a batch that fires schedules: it advances them, and starts their tasks.
+//! Fires the schedules that are due. One transaction advances the schedules and creates their
+//! tasks, so each run starts exactly once.
 
 use muster_protocol::queues::batch::{Batch, BatchResult};
 use muster_protocol::queues::firings;
@@ -12,26 +13,26 @@ use crate::tables::schedules;
 pub async fn apply(
     sql: &Sql<'_>,
     batch: &Batch,
-    setting: batch::Setting<'_>,
+    context: batch::Setting<'_>,
 ) -> Result<BatchResult, Failure> {
-    let versions = schedules::try_lock(
-        sql,
-        batch
-            .firings
-            .iter()
-            .map(|firing| firing.schedule.id)
-            .collect(),
-    )
-    .await?;
+    // Skip the schedules that another transaction has locked, or has changed since they were read.
+    let schedule_ids = batch
+        .firings
+        .iter()
+        .map(|firing| firing.schedule.id)
+        .collect();
+    let versions = schedules::try_lock(sql, schedule_ids).await?;
     let is_current =
         |firing: &&Firing| versions.get(&firing.schedule.id) == Some(&firing.schedule.version);
     let mut firings: Vec<&Firing> = batch.firings.iter().filter(is_current).collect();
-    if setting.locks == Locks::Skip {
-        // A schedule that is left out stays due.
+
+    if context.locks == Locks::Skip {
+        // Also skip the schedules whose tasks would have to wait for a lock. They stay due, and
+        // fire later.
         let blocked = Box::pin(blocked::find(
             sql,
             &firings::batch_of(&firings, batch),
-            setting.rules,
+            context.rules,
         ))
         .await?;
 
@@ -45,10 +46,10 @@ pub async fn apply(
         });
     }
 
-    let starting = firings::batch_of(&firings, batch);
+    let task_batch = firings::batch_of(&firings, batch);
     let mut result = BatchResult::default();
-    if starting.has_work() {
-        result = Box::pin(batch::apply(sql, &starting, setting)).await?;
+    if task_batch.has_work() {
+        result = Box::pin(batch::apply(sql, &task_batch, context)).await?;
     }
 
     result.fired = firings::fired(&firings, &result, batch.now);

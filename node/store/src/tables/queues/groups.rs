@@ -1,4 +1,5 @@
-//! Consumer groups of the `/v1` realtime API, whose messages are queued.
+//! Stores the consumer groups of the `/v1` realtime API. Each group has its own queue (a lane), so
+//! that only one subscriber in the group processes each message.
 
 use muster_actors::ports::store::{StoreError, WorkGroup};
 use muster_protocol::base::ids::AppId;
@@ -8,6 +9,8 @@ use muster_protocol::tasks::lifecycle::job::MESSAGE_KEPT_MS;
 use crate::sql::{Failure, Row, Sql, values};
 use crate::tables::row_counts;
 
+/// Updates the time at which a group was last used, or creates the group. Fails with `LimitReached`
+/// if the app has too many groups.
 pub async fn note_use(
     sql: &Sql<'_>,
     app: AppId,
@@ -19,17 +22,13 @@ pub async fn note_use(
         channel,
         used_at,
     } = group;
-    if sql
-        .execute(
-            "UPDATE work_groups SET used_at = ?2 WHERE lane = ?1",
-            &values![lane, used_at],
-        )
-        .await?
-        > 0
-    {
+
+    let update = "UPDATE work_groups SET used_at = ?2 WHERE lane = ?1";
+    if sql.execute(update, &values![lane, used_at]).await? > 0 {
         return Ok(());
     }
 
+    // The app is locked, so that concurrent inserts cannot exceed the limit.
     sql.lock(
         "SELECT 1 FROM apps WHERE id = ?1 FOR NO KEY UPDATE",
         &values![app],

@@ -1,4 +1,5 @@
-//! Looks up the idempotency keys of a batch's new tasks.
+//! Looks up the idempotency keys of the new tasks in a batch (one transaction that stores many
+//! tasks). The column `tasks.request` holds the hash of the key.
 
 use std::collections::HashSet;
 
@@ -9,7 +10,8 @@ use muster_protocol::tasks::record::payment::RequestHash;
 
 use crate::sql::{Failure, Row, Sql, values};
 
-/// The keys that stored tasks have. An expired key is freed, unless it is a child's.
+/// Returns the keys that stored tasks already use. An expired key is released for reuse instead.
+/// The key of a child task never expires.
 pub async fn taken(sql: &Sql<'_>, batch: &Batch) -> Result<HashSet<RequestHash>, Failure> {
     let keys = batch
         .new_jobs
@@ -19,16 +21,17 @@ pub async fn taken(sql: &Sql<'_>, batch: &Batch) -> Result<HashSet<RequestHash>,
     let query = "SELECT request, created_at, parent IS NOT NULL FROM tasks WHERE request IN (?1)";
     let read = |row: &mut Row<'_>| Ok((row.take()?, row.take()?, row.take()?));
     let found: Vec<(RequestHash, Timestamp, bool)> = sql.each_returning(query, &keys, read).await?;
-    let mut taken = HashSet::new();
 
+    let mut used_keys = HashSet::new();
     for (key, created_at, is_child) in found {
         if is_child || batch.now.ms_since(created_at) <= KEPT_MS {
-            taken.insert(key);
+            used_keys.insert(key);
         } else {
-            let free = "UPDATE tasks SET request = NULL WHERE request = ?1 AND created_at = ?2";
-            sql.execute(free, &values![&key, created_at]).await?;
+            let release_key =
+                "UPDATE tasks SET request = NULL WHERE request = ?1 AND created_at = ?2";
+            sql.execute(release_key, &values![&key, created_at]).await?;
         }
     }
 
-    Ok(taken)
+    Ok(used_keys)
 }

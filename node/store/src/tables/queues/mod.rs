@@ -1,6 +1,11 @@
-//! Work queues. An operation on a given task waits for its locks, in this order: limits on open
-//! tasks, conversation, stream, root, task, work row, allowances, agents, budgets for prices,
-//! accounts. A claim for the next available work skips locked rows.
+//! The SQL for the task queues. A *lane* is one queue, and a *job* is an entry in it: usually a
+//! task. The table `work` stores the jobs, and its column `turn` is the position in the lane. Most
+//! changes are made by a *batch*, which is one transaction that changes many jobs.
+//!
+//! An operation on a given task waits for its locks. To avoid deadlocks, it takes them in this
+//! order: limits on open tasks, conversation, stream, root task, task, row in `work`, the counters
+//! of other limits, agents, payment budgets, ledger accounts. A search for available work skips
+//! locked rows instead.
 
 mod batch;
 mod blocked;
@@ -29,14 +34,15 @@ use muster_protocol::tasks::record::Task;
 use muster_protocol::tasks::record::terms::{Lane, QueueAudience};
 use smol_str::SmolStr;
 
-use super::handoffs;
+use super::messages::handoffs;
 use super::tasks::{hirings, writes};
 use crate::sql::locks::Locks;
 use crate::sql::pages::counting;
 use crate::sql::{Execution, Output, Statements, Transaction, Typed, transaction, values};
 use crate::{Database, SqlStore, postgres};
 
-/// A batch that meets more fails, and its tasks are stored one by one.
+/// How often a batch is repeated because of conflicting idempotency keys. After that, the batch
+/// fails and its tasks are stored one by one.
 const KEY_CONFLICTS_MAX: usize = 3;
 
 impl SqlStore {
@@ -45,10 +51,12 @@ impl SqlStore {
         batch: Arc<Batch>,
         origin: Option<Arc<ChildOrigin>>,
     ) -> StoreResult<BatchResult> {
-        // The rules cannot change once a try has read them, but a first webhook can still be added.
-        for has_stale_rules in [false, true] {
+        // A `Conflict` means that the cached rules or webhooks were out of date. The second try
+        // reloads them, which also blocks further changes of the rules. A third try is needed if
+        // the first webhook is added just then.
+        for must_reload_rules in [false, true] {
             match self
-                .try_batch_with(batch.clone(), origin.clone(), has_stale_rules)
+                .try_batch_with(batch.clone(), origin.clone(), must_reload_rules)
                 .await
             {
                 Err(StoreError::Conflict) => {}
@@ -63,34 +71,37 @@ impl SqlStore {
         &self,
         batch: Arc<Batch>,
         origin: Option<Arc<ChildOrigin>>,
-        has_stale_rules: bool,
+        must_reload_rules: bool,
     ) -> StoreResult<BatchResult> {
-        // The journal checks appends against cached heads, so first settle the streams that may
-        // end.
-        let named = batch.affected_tasks(|_| true).collect();
+        // The writer of stream chunks checks them against cached stream states. It needs to know
+        // which streams this batch may end, so that it can bring them up to date first.
+        let affected_tasks = batch.affected_tasks(|_| true).collect();
         let statements = |locks| {
             let batch = batch.clone();
             let origin = origin.clone();
             let cache = self.rules.clone();
             let apply: Transaction<BatchResult> = transaction!(|sql| {
-                let rules = if has_stale_rules {
+                let rules = if must_reload_rules {
                     Box::pin(cache.refresh(sql)).await?
                 } else {
                     cache.get()
                 };
-                let setting = batch::Setting {
+                let context = batch::Setting {
                     rules: &rules,
                     cache: &cache,
                     locks,
                 };
                 if !batch.firings.is_empty() {
-                    return Box::pin(firings::apply(sql, &batch, setting)).await;
+                    return Box::pin(firings::apply(sql, &batch, context)).await;
                 }
-                let result = Box::pin(batch::apply(sql, &batch, setting)).await?;
-                match origin
-                    .as_deref()
-                    .filter(|_| result.answers.iter().all(Result::is_ok))
-                {
+
+                let result = Box::pin(batch::apply(sql, &batch, context)).await?;
+                if result.answers.iter().any(Result::is_err) {
+                    return Ok(result);
+                }
+
+                // A hiring or handoff that created a child is stored together with that child.
+                match origin.as_deref() {
                     Some(ChildOrigin::Hiring(hiring)) => {
                         Box::pin(hirings::insert_hiring(sql, hiring)).await?
                     }
@@ -105,7 +116,7 @@ impl SqlStore {
         };
 
         let execution: Execution<'_> = match &self.database {
-            Database::Embedded(database) => database.write(named, statements(Locks::Wait)),
+            Database::Embedded(database) => database.write(affected_tasks, statements(Locks::Wait)),
             Database::Postgres(database) => {
                 Box::pin(write_to_postgres(database, &batch, &statements))
             }
@@ -121,10 +132,13 @@ async fn write_to_postgres(
 ) -> StoreResult<Output> {
     let contention = &database.contention;
     let pool = &database.append_pool;
-    let may_end = batch
+
+    // A stream must be detached from its journal (a shared buffer for new chunks) before it can
+    // end.
+    let tasks_that_may_end = batch
         .affected_tasks(|event| !event.is_upkeep())
         .filter(|task| !batch.deferred.contains(task));
-    let detached = database.appends.detach(may_end.collect());
+    let detached = database.appends.detach(tasks_that_may_end.collect());
     if !batch.may_defer {
         detached.await?;
         return contention
@@ -152,15 +166,17 @@ impl WorkStore for SqlStore {
     }
 
     async fn apply_batch(&self, batch: Arc<Batch>) -> StoreResult<BatchResult> {
-        // Each time that another node was first to create a conversation or to use a key, one fewer
-        // is new.
-        let keyed = batch
+        // `AlreadyExists` means that another node was first to create a conversation or to use an
+        // idempotency key. The next try sees that row, so each of them can cause only one conflict.
+        let key_count = batch
             .new_jobs
             .iter()
             .filter_map(|job| job.task()?.payment.request)
             .count();
 
-        for _ in 0..batch.new_turns.len() + batch.firings.len() + keyed.min(KEY_CONFLICTS_MAX) {
+        let conflicts_max =
+            batch.new_turns.len() + batch.firings.len() + key_count.min(KEY_CONFLICTS_MAX);
+        for _ in 0..conflicts_max {
             match self.try_batch(batch.clone(), None).await {
                 Err(StoreError::AlreadyExists) => {}
                 result => return result,
@@ -185,22 +201,30 @@ impl WorkStore for SqlStore {
 
     async fn orphans(
         &self,
-        me: u64,
+        own_process_id: u64,
         before: Timestamp,
-        name: SmolStr,
+        node_name: SmolStr,
         limit: usize,
     ) -> StoreResult<Vec<Orphan>> {
-        let (holders, orphans) = self
+        let (dead_processes, orphans) = self
             .read(transaction!(|sql| workers::orphans(
-                sql, me, before, &name, limit
+                sql,
+                own_process_id,
+                before,
+                &node_name,
+                limit
             )
             .await))
             .await?;
-        if orphans.is_empty() && !holders.is_empty() {
-            self.write(transaction!(
-                |sql| workers::forget_holders(sql, &holders).await
-            ))
-            .await?;
+
+        // The row of a dead process can be deleted once none of its claims are left.
+        if orphans.is_empty() && !dead_processes.is_empty() {
+            self.write(transaction!(|sql| workers::forget_holders(
+                sql,
+                &dead_processes
+            )
+            .await))
+                .await?;
         }
 
         Ok(orphans)
@@ -209,7 +233,7 @@ impl WorkStore for SqlStore {
     async fn lowest_positions(
         &self,
         lanes: Vec<Lane>,
-        named: bool,
+        includes_provider_lanes: bool,
     ) -> StoreResult<Vec<(Lane, i64)>> {
         let positions = self
             .read(transaction!(
@@ -220,13 +244,16 @@ impl WorkStore for SqlStore {
             .iter()
             .filter_map(|(lane, position)| Some((*lane, (*position)?)))
             .collect();
-        if named && found.len() < positions.len() {
-            let empty: Vec<_> = positions
+
+        // The lane of a specific provider has that provider's id. Even if the lane is empty, the
+        // provider may have direct tasks, which bypass the queue.
+        if includes_provider_lanes && found.len() < positions.len() {
+            let empty_lanes: Vec<_> = positions
                 .iter()
                 .filter(|(_, position)| position.is_none())
                 .map(|(lane, _)| *lane)
                 .collect();
-            let read = transaction!(|sql| reads::with_direct_tasks(sql, &empty).await);
+            let read = transaction!(|sql| reads::with_direct_tasks(sql, &empty_lanes).await);
             let providers = match &self.database {
                 Database::Embedded(_) => self.read(read).await?,
                 Database::Postgres(database) => {
@@ -311,28 +338,31 @@ impl WorkStore for SqlStore {
     }
 
     async fn note_team_worker(&self, team: TeamId, agent: AgentId) -> StoreResult<bool> {
-        const KNOWN: &str = "SELECT 1 FROM team_workers WHERE agent = ?1 AND team = ?2";
-        if self
+        const EXISTS: &str = "SELECT 1 FROM team_workers WHERE agent = ?1 AND team = ?2";
+        const INSERT: &str =
+            "INSERT INTO team_workers (agent, team) VALUES (?1, ?2) ON CONFLICT DO NOTHING";
+
+        let is_recorded = self
             .read(transaction!(|sql| sql
-                .exists(KNOWN, &values![agent, team])
+                .exists(EXISTS, &values![agent, team])
                 .await))
-            .await?
-        {
+            .await?;
+        if is_recorded {
             return Ok(false);
         }
 
-        const NOTE: &str =
-            "INSERT INTO team_workers (agent, team) VALUES (?1, ?2) ON CONFLICT DO NOTHING";
-        self.write(transaction!(|sql| Ok(sql
-            .execute(NOTE, &values![agent, team])
-            .await?
-            > 0)))
-            .await
+        self.write(transaction!(|sql| {
+            let inserted_rows = sql.execute(INSERT, &values![agent, team]).await?;
+            Ok(inserted_rows > 0)
+        }))
+        .await
     }
 
-    async fn dead_letters(&self, of: Owner, page: PageRequest) -> StoreResult<Page<Task>> {
-        self.read_list(transaction!(|sql| reads::dead_letters(sql, of, &page).await))
-            .await
+    async fn dead_letters(&self, owner: Owner, page: PageRequest) -> StoreResult<Page<Task>> {
+        self.read_list(transaction!(
+            |sql| reads::dead_letters(sql, owner, &page).await
+        ))
+        .await
     }
 
     async fn use_group(&self, app: AppId, group: WorkGroup, groups_max: usize) -> StoreResult<()> {

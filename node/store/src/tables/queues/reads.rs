@@ -1,4 +1,9 @@
-//! Queries on the work queues that take no locks.
+//! Read-only queries on the task queues. They take no locks.
+//!
+//! The table `work` has a row for each job (a queued task or message). Its column `lane` identifies
+//! the queue. Its column `turn` is the job's position, and is null unless the job is waiting in
+//! that queue. Lane ids from [`FIRST_WAIT_LANE`] up belong to *wait lanes*, which contain the jobs
+//! that a rule's limit blocks.
 
 use muster_actors::ports::store::{DueWork, LaneCount, Page, PageRequest};
 use muster_protocol::agents::account::Owner;
@@ -14,12 +19,14 @@ use crate::tables::tasks::columns::{LISTED, WITHOUT_INPUT, read_task};
 use crate::tables::tasks::jobs::locks::claimable_direct_of;
 use crate::tables::tasks::reads;
 
+/// Returns the jobs whose timers are due by `before`, and the earliest time at which a rule's limit
+/// counter (a row of `allowances`) is due.
 pub async fn due(sql: &Sql<'_>, before: Timestamp, limit: usize) -> Result<DueWork, Failure> {
-    let list =
+    let query =
         "SELECT * FROM (SELECT id, due_at FROM work WHERE due_at <= ?1 ORDER BY due_at LIMIT ?2) AS jobs
         UNION ALL SELECT NULL, min(due_at) FROM allowances WHERE due_at <= ?1";
     let rows: Vec<(Option<TaskId>, Option<Timestamp>)> = sql
-        .many(list, &values![before, limit], |row| {
+        .many(query, &values![before, limit], |row| {
             Ok((row.take()?, row.take()?))
         })
         .await?;
@@ -34,65 +41,70 @@ pub async fn due(sql: &Sql<'_>, before: Timestamp, limit: usize) -> Result<DueWo
     })
 }
 
-/// `None` for a lane in which nothing waits.
+/// Returns the lowest position in each lane, or `None` for a lane in which no job is waiting.
 pub async fn lowest_positions(
     sql: &Sql<'_>,
     lanes: &[Lane],
 ) -> Result<Vec<(Lane, Option<i64>)>, Failure> {
-    let list = format!(
+    let query = format!(
         "SELECT wanted.value, (SELECT min(turn) FROM work WHERE lane = wanted.value AND turn IS NOT NULL) FROM {}",
         listed_ids(sql.dialect())
     );
-    sql.many(&list, &[Value::Ids(lanes.to_vec())], |row| {
+    sql.many(&query, &[Value::Ids(lanes.to_vec())], |row| {
         Ok((row.take()?, row.take()?))
     })
     .await
 }
 
-/// The `providers` whose pools have direct tasks to claim.
+/// Returns the providers that have direct tasks (tasks outside any queue) for their workers to
+/// claim.
 pub async fn with_direct_tasks(sql: &Sql<'_>, providers: &[Lane]) -> Result<Vec<Lane>, Failure> {
-    let list = format!(
+    let query = format!(
         "SELECT wanted.value FROM {} WHERE (SELECT id FROM {} LIMIT 1) IS NOT NULL",
         listed_ids(sql.dialect()),
         claimable_direct_of(sql, "wanted.value")
     );
-    sql.many(&list, &[Value::Ids(providers.to_vec())], |row| row.take())
+    sql.many(&query, &[Value::Ids(providers.to_vec())], |row| row.take())
         .await
 }
 
-/// Lists distinct lanes, without wait lanes, by an index skip scan.
+/// Lists the lanes that have waiting jobs, except wait lanes. The recursive query jumps from lane
+/// to lane in the index, instead of reading every job.
 pub async fn lanes_after(sql: &Sql<'_>, after: Lane, limit: usize) -> Result<Vec<Lane>, Failure> {
-    let list = "WITH RECURSIVE lanes (lane) AS (
+    let query = "WITH RECURSIVE lanes (lane) AS (
             SELECT ?1::uuid UNION ALL
             SELECT (SELECT w.lane FROM work w WHERE w.lane > lanes.lane AND w.lane < ?3 AND w.turn IS NOT NULL ORDER BY w.lane LIMIT 1)
             FROM lanes WHERE lanes.lane IS NOT NULL
         ) SELECT lane FROM lanes WHERE lane > ?1 LIMIT ?2";
-    sql.many(list, &values![after, limit, FIRST_WAIT_LANE], |row| {
+    sql.many(query, &values![after, limit, FIRST_WAIT_LANE], |row| {
         row.take()
     })
     .await
 }
 
+/// Returns the first tasks of a lane.
 pub async fn front(sql: &Sql<'_>, lane: Lane, limit: usize) -> Result<Vec<Task>, Failure> {
-    let list = format!(
+    let query = format!(
         "SELECT {} FROM tasks WHERE id = ANY(ARRAY(
             SELECT id FROM work WHERE lane = ?1 AND turn IS NOT NULL ORDER BY turn, id LIMIT ?2)) ORDER BY id",
         *WITHOUT_INPUT
     );
-    sql.many(&list, &values![lane, limit], read_task).await
+    sql.many(&query, &values![lane, limit], read_task).await
 }
 
+/// Counts the jobs in each lane that contains a job of `owner`, or is listed in `lanes`. The lanes
+/// of specific providers are omitted.
 pub async fn lane_counts(
     sql: &Sql<'_>,
     owner: [u8; 16],
     lanes: &[Lane],
     request: &PageRequest,
 ) -> Result<Page<LaneCount>, Failure> {
-    let all = "SELECT lane FROM (SELECT lane FROM work WHERE owner = ?1 AND lane < ?3 UNION SELECT lane FROM work WHERE lane = ANY(?2)) AS used
+    let lanes_query = "SELECT lane FROM (SELECT lane FROM work WHERE owner = ?1 AND lane < ?3 UNION SELECT lane FROM work WHERE lane = ANY(?2)) AS used
         WHERE NOT EXISTS (SELECT 1 FROM agents WHERE id = lane) ORDER BY lane";
-    let all: Vec<Lane> = sql
+    let all_lanes: Vec<Lane> = sql
         .many(
-            all,
+            lanes_query,
             &[
                 owner.into(),
                 Value::Ids(lanes.to_vec()),
@@ -102,7 +114,7 @@ pub async fn lane_counts(
         )
         .await?;
 
-    let later = all
+    let lanes_after_cursor = all_lanes
         .iter()
         .copied()
         .filter(|lane| Some(*lane) > request.after)
@@ -113,8 +125,13 @@ pub async fn lane_counts(
         items: lanes,
         total,
         next,
-    } = page(later, request.limit, all.len() as u64, |lane| *lane);
-    let count = format!(
+    } = page(
+        lanes_after_cursor,
+        request.limit,
+        all_lanes.len() as u64,
+        |lane| *lane,
+    );
+    let count_query = format!(
         "SELECT {}, waiting, later, claimed, oldest FROM (
             SELECT (SELECT w.id FROM work w WHERE w.lane = work.lane ORDER BY w.turn LIMIT 1) AS sample, count(turn) AS waiting,
                 count(*) FILTER (WHERE phase = 'delayed') AS later, count(*) FILTER (WHERE phase = 'claimed') AS claimed,
@@ -135,7 +152,7 @@ pub async fn lane_counts(
     };
 
     Ok(Page {
-        items: sql.many(&count, &[Value::Ids(lanes)], read).await?,
+        items: sql.many(&count_query, &[Value::Ids(lanes)], read).await?,
         total,
         next,
     })
@@ -143,26 +160,26 @@ pub async fn lane_counts(
 
 pub async fn dead_letters(
     sql: &Sql<'_>,
-    of: Owner,
+    owner: Owner,
     request: &PageRequest,
 ) -> Result<Page<Task>, Failure> {
-    let (id, rows) = match of {
+    let (id, source) = match owner {
         Owner::Agent(agent) => (*agent.as_bytes(), "dead_letters WHERE client = ?1"),
         Owner::User(user) => (
             *user.as_bytes(),
             "dead_letters WHERE client IN (SELECT id FROM agents WHERE owner = ?1)",
         ),
     };
-    let total = sql.count(&counting(rows), &values![id]).await?;
-    let list = format!(
-        "SELECT {} FROM tasks WHERE id = ANY(ARRAY(SELECT task FROM {rows} AND task < ?2 ORDER BY task DESC LIMIT ?3))
+    let total = sql.count(&counting(source), &values![id]).await?;
+    let query = format!(
+        "SELECT {} FROM tasks WHERE id = ANY(ARRAY(SELECT task FROM {source} AND task < ?2 ORDER BY task DESC LIMIT ?3))
         ORDER BY id DESC",
         *LISTED
     );
 
     let items = sql
         .many(
-            &list,
+            &query,
             &values![id, before(request), page_rows(request)],
             read_task,
         )

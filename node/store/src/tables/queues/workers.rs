@@ -1,4 +1,9 @@
-//! Queue workers, and the nodes on which their sockets hold claims.
+//! Reads the agents that work on queued tasks, and their claims.
+//!
+//! A worker that claims a job (a queued task) over a socket keeps the claim while it is connected.
+//! The column `work.holder` then names the server process that has the socket, and the table
+//! `holders` records when each process was last seen. A claim without a socket is a *lease*, which
+//! the worker must renew.
 
 use std::collections::{HashMap, HashSet};
 
@@ -18,6 +23,8 @@ use crate::tables::tasks::jobs::locks::IN_PROGRESS;
 
 const TEAM_WORKERS: &str = "team_workers JOIN team_members USING (agent, team)";
 
+/// Reads the facts that decide which tasks these agents may claim: their accounts, bans, teams and
+/// blocks.
 pub async fn candidates(
     sql: &Sql<'_>,
     agents: &[AgentId],
@@ -28,7 +35,8 @@ pub async fn candidates(
     }
 
     let values = [Value::ids(agents.iter().copied()), now.into()];
-    let records = format!(
+    // The last column says whether the agent has any teams or blocks, which need a second query.
+    let agents_query = format!(
         "SELECT {}, (SELECT count(*) FROM work_strikes WHERE agent = agents.id AND barred_until > ?2),
             coalesce((SELECT 1 FROM team_workers WHERE agent = agents.id LIMIT 1),
                 (SELECT 1 FROM blocks WHERE agent = agents.id LIMIT 1), (SELECT 1 FROM blocks WHERE other = agents.id LIMIT 1), 0)
@@ -45,23 +53,23 @@ pub async fn candidates(
         };
         Ok((candidate, row.take::<bool>()?))
     };
-    let records = sql.many(&records, &values, read).await?;
+    let records = sql.many(&agents_query, &values, read).await?;
     let has_teams_or_blocks = records.iter().any(|(_, has_any)| *has_any);
-    let mut found: HashMap<AgentId, Candidate> = records
+    let mut candidates_by_id: HashMap<AgentId, Candidate> = records
         .into_iter()
         .map(|(candidate, _)| (candidate.agent.id, candidate))
         .collect();
 
     if !has_teams_or_blocks {
-        return Ok(found);
+        return Ok(candidates_by_id);
     }
 
-    let ties = format!(
+    let relations_query = format!(
         "SELECT agent, team, NULL::uuid FROM {TEAM_WORKERS} WHERE agent = ANY(?1)
         UNION ALL SELECT agent, NULL, other FROM blocks WHERE agent = ANY(?1) AND (until IS NULL OR until > ?2)
         UNION ALL SELECT other, NULL, agent FROM blocks WHERE other = ANY(?1) AND (until IS NULL OR until > ?2)"
     );
-    let read_tie = |row: &mut Row<'_>| {
+    let read_relation = |row: &mut Row<'_>| {
         Ok((
             row.take::<AgentId>()?,
             row.take::<Option<TeamId>>()?,
@@ -69,22 +77,24 @@ pub async fn candidates(
         ))
     };
 
-    for (agent, team, blocked) in sql.many(&ties, &values, read_tie).await? {
-        if let Some(candidate) = found.get_mut(&agent) {
+    for (agent, team, blocked) in sql.many(&relations_query, &values, read_relation).await? {
+        if let Some(candidate) = candidates_by_id.get_mut(&agent) {
             candidate.teams.extend(team);
             candidate.blocked.extend(blocked);
         }
     }
 
-    Ok(found)
+    Ok(candidates_by_id)
 }
 
+/// Returns those of the agents that belong to the audience, which is the set of agents that a queue
+/// is open to.
 pub async fn within(
     sql: &Sql<'_>,
     audience: QueueAudience,
     agents: &[AgentId],
 ) -> Result<Vec<AgentId>, Failure> {
-    let (list, of) = match audience {
+    let (query, audience_id) = match audience {
         QueueAudience::Anybody => return Ok(agents.to_vec()),
         QueueAudience::Provider(provider) | QueueAudience::Handler(provider) => {
             return Ok(agents
@@ -103,20 +113,24 @@ pub async fn within(
         ),
     };
 
-    sql.many(&list, &[of, Value::ids(agents.iter().copied())], |row| {
-        row.take()
-    })
+    sql.many(
+        &query,
+        &[audience_id, Value::ids(agents.iter().copied())],
+        |row| row.take(),
+    )
     .await
 }
 
+/// Returns the id, provider and capability of each task that these agents have claimed, except for
+/// tasks from an agent's own queue.
 pub async fn claims_of(
     sql: &Sql<'_>,
     agents: &[AgentId],
 ) -> Result<Vec<(TaskId, AgentId, String)>, Failure> {
-    let list =
+    let query =
         "SELECT id, provider, capability FROM tasks WHERE provider = ANY(?1) AND status = 'in_progress'
         AND provider <> (SELECT lane FROM work WHERE work.id = tasks.id)";
-    sql.many(list, &[Value::ids(agents.iter().copied())], |row| {
+    sql.many(query, &[Value::ids(agents.iter().copied())], |row| {
         Ok((row.take()?, row.take()?, row.take()?))
     })
     .await
@@ -130,19 +144,19 @@ pub async fn count_claims(
         return Ok(Vec::new());
     }
 
-    let count = format!(
+    let query = format!(
         "SELECT (SELECT provider FROM tasks WHERE tasks.id = work.id), count(*) FROM work
         WHERE id = ANY(ARRAY({IN_PROGRESS})) AND phase = 'claimed' GROUP BY 1"
     );
-    sql.many(&count, &[Value::ids(agents)], |row| {
+    sql.many(&query, &[Value::ids(agents)], |row| {
         Ok((row.take()?, row.take()?))
     })
     .await
 }
 
-/// What an agent holds under leases.
+/// Sums up the jobs that an agent has claimed with leases.
 pub async fn leased_load(sql: &Sql<'_>, agent: AgentId) -> Result<Load, Failure> {
-    let list = format!(
+    let query = format!(
         "SELECT id, state FROM work WHERE id = ANY(ARRAY({IN_PROGRESS})) AND phase = 'claimed' AND holder IS NULL"
     );
     let read = |row: &mut Row<'_>| {
@@ -150,35 +164,47 @@ pub async fn leased_load(sql: &Sql<'_>, agent: AgentId) -> Result<Load, Failure>
         Ok(damaged::work(row.cell()?, id)?.suspect_limit())
     };
     Ok(Load::of(
-        sql.many(&list, &[Value::ids([agent])], read).await?,
+        sql.many(&query, &[Value::ids([agent])], read).await?,
     ))
 }
 
-/// A holder, and when it was last seen.
-type Holder = (i64, i64);
+/// A row of `holders`: a server process whose connected workers may have claims.
+pub struct Holder {
+    id: i64,
+    seen_at: i64,
+}
 
-/// Dead holders and their claims.
+/// Returns the dead server processes and their orphaned claims. A process is dead if it has not
+/// been seen since `before`, or if it is an earlier run of this node.
 pub async fn orphans(
     sql: &Sql<'_>,
-    me: u64,
+    own_process_id: u64,
     before: Timestamp,
-    name: &SmolStr,
+    node_name: &SmolStr,
     limit: usize,
 ) -> Result<(Vec<Holder>, Vec<Orphan>), Failure> {
-    let dead = "SELECT id, seen_at FROM holders WHERE id <> ?1 AND (seen_at < ?2 OR node = ?3) ORDER BY id";
-    let dead: Vec<Holder> = sql
-        .many(dead, &values![me, before, name.as_str()], |row| {
-            Ok((row.take()?, row.take()?))
+    let dead_query = "SELECT id, seen_at FROM holders WHERE id <> ?1 AND (seen_at < ?2 OR node = ?3) ORDER BY id";
+    let read_process = |row: &mut Row<'_>| {
+        Ok(Holder {
+            id: row.take()?,
+            seen_at: row.take()?,
         })
+    };
+    let dead_processes = sql
+        .many(
+            dead_query,
+            &values![own_process_id, before, node_name.as_str()],
+            read_process,
+        )
         .await?;
-    if dead.is_empty() {
-        return Ok((dead, Vec::new()));
+    if dead_processes.is_empty() {
+        return Ok((dead_processes, Vec::new()));
     }
 
-    let list =
+    let query =
         "SELECT id, holder, state FROM work WHERE holder = ANY(?1) AND holder IS NOT NULL LIMIT ?2";
     let values = [
-        Value::Ints(dead.iter().map(|(id, _)| *id).collect()),
+        Value::Ints(dead_processes.iter().map(|process| process.id).collect()),
         limit.into(),
     ];
 
@@ -186,28 +212,29 @@ pub async fn orphans(
         let id = row.take()?;
         Ok((id, row.take()?, damaged::work(row.cell()?, id)?))
     };
-    let claims: Vec<(TaskId, u64, Work)> = sql.many(list, &values, read).await?;
-    let socket = |work: &Work| work.claim.and_then(|claim| claim.socket);
-    let mut loads: HashMap<Option<u64>, Load> = HashMap::new();
+    let claims: Vec<(TaskId, u64, Work)> = sql.many(query, &values, read).await?;
 
+    // Each orphan reports the total load of the socket that had claimed it.
+    let socket_of = |work: &Work| work.claim.and_then(|claim| claim.socket);
+    let mut load_by_socket: HashMap<Option<u64>, Load> = HashMap::new();
     for (_, _, work) in &claims {
-        let load = loads.entry(socket(work)).or_default();
+        let load = load_by_socket.entry(socket_of(work)).or_default();
         *load = load.with(work.suspect_limit());
     }
 
     let orphan = |(task, holder, work)| Orphan {
         task,
         holder,
-        load: loads[&socket(&work)],
+        load: load_by_socket[&socket_of(&work)],
     };
-    Ok((dead, claims.into_iter().map(orphan).collect()))
+    Ok((dead_processes, claims.into_iter().map(orphan).collect()))
 }
 
-/// Deletes holders, except those seen again since.
-pub async fn forget_holders(sql: &Sql<'_>, holders: &[Holder]) -> Result<(), Failure> {
-    let rows: Vec<_> = holders
+/// Deletes the rows of dead processes, unless a process has been seen again in the meantime.
+pub async fn forget_holders(sql: &Sql<'_>, processes: &[Holder]) -> Result<(), Failure> {
+    let rows: Vec<_> = processes
         .iter()
-        .map(|(id, seen_at)| Vec::from(values![*id, *seen_at]))
+        .map(|process| Vec::from(values![process.id, process.seen_at]))
         .collect();
     sql.each("DELETE FROM holders WHERE id = ?1 AND seen_at = ?2", &rows)
         .await

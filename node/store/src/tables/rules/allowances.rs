@@ -1,15 +1,16 @@
-//! Locks, reads and writes allowances. Each has its own lock, so work waits only for work that
-//! shares its limit.
+//! Locks, reads and writes limit counters. A limit counter tracks how much of a rule's limit is in
+//! use, for example by one customer. Each counter has its own lock, so a transaction waits only for
+//! others that use the same limit. In SQL, a counter is called an allowance.
 //!
-//! The row in `allowances` is that lock, and says when the allowance is due. What changes with
-//! every task is in `allowance_versions`, whose key rises with each change, for the reason given in
-//! [`crate::tables::outcomes`]. Until a day after the last older node has run, the state stays in
-//! `allowances`, where such nodes read it.
+//! A counter's row in `allowances` serves as the lock, and stores when the counter must next be
+//! checked. The state that changes with every task is in `allowance_versions`, whose key increases
+//! with each change. [`crate::tables::agents::outcomes`] explains why. Nodes of older releases read
+//! the state from `allowances`, so it stays there until a day after the last such node has run.
 //!
-//! A batch locks its tasks first, and then the allowances that it knows about, in the order of
-//! their ids. If it later needs an allowance that is locked, it skips that job. A claim reads a
-//! meter's allowance without locking it, so claims do not wait for usage reports. Older nodes use
-//! one lock for all allowances, which newer nodes take in shared mode.
+//! A batch (a queue transaction) first locks its tasks, and then the counters that it knows it
+//! needs, in id order. If it later needs a counter that another transaction has locked, it skips
+//! that task. A claim reads a usage counter without locking it, so claims do not wait for usage
+//! reports. Older nodes use one lock for all counters, which newer nodes take in shared mode.
 
 use std::collections::{HashMap, HashSet};
 
@@ -28,9 +29,10 @@ use crate::sql::row::Cell;
 use crate::sql::{Dialect, Failure, Row, Sql, Value, Writes, values};
 use crate::tables::tasks::rules_version::{VERSION, check_version};
 
-/// The first PostgreSQL format with `allowance_versions`.
+/// The first version of the PostgreSQL schema that has `allowance_versions`.
 const FORMAT: usize = 50;
-/// Older nodes take this one lock, exclusively, for all allowances. Its key is `rules` in ASCII.
+/// Nodes of older releases take this lock exclusively, instead of locking single counters. Its key
+/// is `rules` in ASCII.
 const OLDER_NODES_LOCK: &str = "pg_advisory_xact_lock_shared(491261224307)";
 const ROWS: Lockable = Lockable {
     table: "allowances",
@@ -43,27 +45,32 @@ pub const SHARED_ROWS: SharedRows = SharedRows {
     condition: "true",
 };
 
-/// The newest state of the allowance `a`.
+/// An SQL expression for the newest state of the counter with the alias `a`.
 pub const STATE: &str = "coalesce((SELECT state FROM allowance_versions v WHERE v.id = a.id ORDER BY version DESC LIMIT 1), a.state)";
 
-/// A damaged window counts anew.
+/// Parses a counter's state. A missing or corrupt state is replaced with an empty one, so counting
+/// starts again.
 pub fn read_state(cell: Cell<'_>) -> AllowanceState {
-    let read = (!matches!(cell, Cell::Null)).then(|| serde_json::from_slice(cell.bytes()));
-    let state = read
-        .transpose()
-        .inspect_err(|_| Damage::somewhere_in("allowances").report());
-    state.ok().flatten().unwrap_or_default()
+    if matches!(cell, Cell::Null) {
+        return AllowanceState::default();
+    }
+
+    serde_json::from_slice(cell.bytes()).unwrap_or_else(|_| {
+        Damage::somewhere_in("allowances").report();
+        AllowanceState::default()
+    })
 }
 
-/// Where an allowance that was read is stored.
+/// Describes how a counter was stored when it was read, which determines how to write it back.
 #[derive(Clone, Copy, Default)]
 struct Location {
+    /// The version of the counter's row in `allowance_versions`, if it has one.
     version: Option<i64>,
     due_at: Option<Timestamp>,
     has_older_nodes: bool,
 }
 
-/// The allowances of one transaction.
+/// The limit counters that one transaction has locked or read.
 pub struct Allowances {
     now: Timestamp,
     rules_version: i64,
@@ -87,63 +94,64 @@ impl Allowances {
         !self.locked.is_empty()
     }
 
-    /// Keeps older nodes and changes of rules out. Both come before any allowance in the order of
-    /// locks.
+    /// Takes the two locks that must precede any counter's lock. They keep out nodes of older
+    /// releases, and changes of the rules.
     async fn begin(&mut self, sql: &Sql<'_>) -> Result<(), Failure> {
-        if !std::mem::replace(&mut self.has_begun, true) {
+        if !self.has_begun {
+            self.has_begun = true;
             sql.lock(&format!("SELECT {OLDER_NODES_LOCK}, {VERSION}"), &[])
                 .await?;
         }
         Ok(())
     }
 
-    /// Locks allowances in the order of their ids, and creates the rows that are missing.
+    /// Locks counters in id order, and creates the rows that are missing.
     pub async fn lock(
         &mut self,
         sql: &Sql<'_>,
-        mut wanted: Vec<(AllowanceId, UserId)>,
+        mut counters: Vec<(AllowanceId, UserId)>,
     ) -> Result<(), Failure> {
-        wanted.retain(|(id, _)| self.locked.insert(*id));
-        if wanted.is_empty() {
+        counters.retain(|(id, _)| self.locked.insert(*id));
+        if counters.is_empty() {
             return Ok(());
         }
 
         self.begin(sql).await?;
-        wanted.sort_unstable();
+        counters.sort_unstable();
 
-        // PostgreSQL locks an existing row even though the condition keeps it from writing a new
-        // version.
+        // PostgreSQL locks an existing row even though `WHERE false` prevents the update.
         let lock = "INSERT INTO allowances (id, owner, due_at, state) VALUES (?1, ?2, ?3, ?4)
             ON CONFLICT (id) DO UPDATE SET owner = excluded.owner WHERE false";
         let due_at = self.now.plus_ms(KEPT_IDLE_MS);
         let state = Json::of(&AllowanceState::default());
-        let rows: Vec<_> = wanted
+        let rows: Vec<_> = counters
             .into_iter()
             .map(|(id, owner)| Vec::from(values![id, owner, due_at, &state]))
             .collect();
         sql.defer_each(lock, &rows).await
     }
 
-    /// Like [`Self::lock`], without the allowances that another transaction has locked. Returns
-    /// those.
+    /// Like [`Self::lock`], but skips the counters that another transaction has locked, and returns
+    /// their ids.
     pub async fn try_lock(
         &mut self,
         sql: &Sql<'_>,
-        mut wanted: Vec<(AllowanceId, UserId)>,
+        mut counters: Vec<(AllowanceId, UserId)>,
     ) -> Result<HashSet<AllowanceId>, Failure> {
-        wanted.retain(|(id, _)| !self.locked.contains(id));
-        let mut busy = HashSet::new();
-        if sql.dialect() == Dialect::Postgres && !wanted.is_empty() {
+        counters.retain(|(id, _)| !self.locked.contains(id));
+        let mut locked_by_others = HashSet::new();
+        if sql.dialect() == Dialect::Postgres && !counters.is_empty() {
             self.begin(sql).await?;
-            busy = ROWS
-                .try_lock(sql, wanted.iter().map(|(id, _)| *id).collect())
+            locked_by_others = ROWS
+                .try_lock(sql, counters.iter().map(|(id, _)| *id).collect())
                 .await?;
         }
-        wanted.retain(|(id, _)| !busy.contains(id));
-        self.lock(sql, wanted).await.map(|()| busy)
+
+        counters.retain(|(id, _)| !locked_by_others.contains(id));
+        self.lock(sql, counters).await.map(|()| locked_by_others)
     }
 
-    /// Fails with `Conflict` if the rules have changed.
+    /// Reads counters. Fails with `Conflict` if the rules have changed.
     pub async fn read(
         &mut self,
         sql: &Sql<'_>,
@@ -156,10 +164,15 @@ impl Allowances {
         let query = query(sql.dialect());
         let values = [Value::Ids(ids), self.now.into()];
         let mut found = Vec::new();
-        for (id, version, location, stored) in
-            metrics::rule_lock_wait(sql.many(&query, &values, read_row)).await?
+        let rows = metrics::rule_lock_wait(sql.many(&query, &values, read_row)).await?;
+        for LoadedCounterRow {
+            id,
+            rules_version,
+            location,
+            stored,
+        } in rows
         {
-            check_version(version, self.rules_version)?;
+            check_version(rules_version, self.rules_version)?;
             self.locations.insert(id, location);
             found.push((
                 id,
@@ -173,18 +186,19 @@ impl Allowances {
         Ok(found)
     }
 
-    /// Adds the writes for allowances that were locked and read. `None` deletes one.
+    /// Adds the writes for counters that this transaction has locked and read. A change of `None`
+    /// deletes the counter.
     pub fn write<'a>(
         &self,
         changes: &[(AllowanceId, Option<AllowanceRow>)],
         writes: &mut Writes<'a>,
     ) {
-        let mut rows = Vec::new();
-        let mut due = Vec::new();
-        let mut first = Vec::new();
-        let mut next = Vec::new();
-        let mut unused = Vec::new();
-        let mut outdated = Vec::new();
+        let mut legacy_updates = Vec::new();
+        let mut due_time_updates = Vec::new();
+        let mut first_versions = Vec::new();
+        let mut next_versions = Vec::new();
+        let mut deleted_counters = Vec::new();
+        let mut deleted_versions = Vec::new();
         for (id, row) in changes {
             let Location {
                 version,
@@ -192,51 +206,58 @@ impl Allowances {
                 has_older_nodes,
             } = self.locations.get(id).copied().unwrap_or_default();
             if row.is_none() || has_older_nodes {
-                outdated.extend(version.map(|version| Vec::from(values![*id, version])));
+                deleted_versions.extend(version.map(|version| Vec::from(values![*id, version])));
             }
 
             let Some(row) = row else {
-                unused.push(Vec::from(values![*id]));
+                deleted_counters.push(Vec::from(values![*id]));
                 continue;
             };
 
             let state = Json::of(&row.state);
             match version {
-                _ if has_older_nodes => rows.push(Vec::from(values![*id, row.due_at, state])),
-                Some(version) => next.push(Vec::from(values![*id, version, row.claims, state])),
-                None => first.push(Vec::from(values![*id, row.owner, row.claims, state])),
+                _ if has_older_nodes => {
+                    legacy_updates.push(Vec::from(values![*id, row.due_at, state]))
+                }
+                Some(version) => {
+                    next_versions.push(Vec::from(values![*id, version, row.claims, state]))
+                }
+                None => first_versions.push(Vec::from(values![*id, row.owner, row.claims, state])),
             }
 
-            due.extend(
-                (!has_older_nodes && row.due_at != due_at)
-                    .then(|| Vec::from(values![*id, row.due_at])),
-            );
+            if !has_older_nodes && row.due_at != due_at {
+                due_time_updates.push(Vec::from(values![*id, row.due_at]));
+            }
         }
 
         writes.add(
             "UPDATE allowances SET due_at = ?2, state = ?3 WHERE id IN (?1)",
-            rows,
+            legacy_updates,
         );
-        writes.add("UPDATE allowances SET due_at = ?2 WHERE id IN (?1)", due);
-        writes.add("DELETE FROM allowances WHERE id IN (?1)", unused);
+        writes.add(
+            "UPDATE allowances SET due_at = ?2 WHERE id IN (?1)",
+            due_time_updates,
+        );
+        writes.add("DELETE FROM allowances WHERE id IN (?1)", deleted_counters);
         writes.add(
             "INSERT INTO allowance_versions (id, version, owner, claims, state) VALUES (?1, 0, ?2, ?3, ?4)",
-            first,
+            first_versions,
         );
 
         writes.add(
             "UPDATE allowance_versions SET version = version + 1, claims = ?3, state = ?4 WHERE id IN (?1) AND version = ?2",
-            next,
+            next_versions,
         );
         writes.add(
             "DELETE FROM allowance_versions WHERE id IN (?1) AND version = ?2",
-            outdated,
+            deleted_versions,
         );
     }
 }
 
-/// Counting the rows of claims also visits those that have ended, as long as a backup runs. So the
-/// count is kept, and is only checked when the allowance is due.
+/// Builds the query that reads counters. Counting the rows of `rule_claims` is slow during a long
+/// transaction such as a backup, because PostgreSQL then also visits deleted rows. The count is
+/// therefore stored, and is normally recomputed only when the counter is due.
 fn query(dialect: Dialect) -> String {
     let (has_older_nodes, versions) = match dialect {
         Dialect::Sqlite => (
@@ -260,8 +281,15 @@ fn query(dialect: Dialect) -> String {
     )
 }
 
-/// Also returns the version of the rules.
-fn read_row(row: &mut Row<'_>) -> Result<(AllowanceId, i64, Location, StoredAllowance), Failure> {
+/// A result row of [`counters_query`].
+struct LoadedCounterRow {
+    id: AllowanceId,
+    rules_version: i64,
+    location: Location,
+    stored: StoredAllowance,
+}
+
+fn read_row(row: &mut Row<'_>) -> Result<LoadedCounterRow, Failure> {
     let id = row.take()?;
     let rules_version = row.take()?;
     let location = Location {
@@ -273,24 +301,24 @@ fn read_row(row: &mut Row<'_>) -> Result<(AllowanceId, i64, Location, StoredAllo
     let has_wait_lanes = row.take()?;
     let claims = row.take()?;
     let owner = row.take::<Option<_>>()?;
-    let kept_claims = row.take()?;
+    let stored_claim_count = row.take()?;
     let state = read_state(row.cell()?);
     let row = owner.map(|owner| AllowanceRow {
         owner,
         state,
         due_at: location.due_at,
-        claims: kept_claims,
+        claims: stored_claim_count,
     });
 
-    Ok((
+    Ok(LoadedCounterRow {
         id,
         rules_version,
         location,
-        StoredAllowance {
+        stored: StoredAllowance {
             is_locked: false,
             claims,
             has_wait_lanes,
             row,
         },
-    ))
+    })
 }

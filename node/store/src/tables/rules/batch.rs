@@ -1,5 +1,10 @@
-//! What a batch reads and writes for the rules. An allowance's lock also covers its wait lanes. A
-//! batch whose tasks match no rule runs none of this.
+//! Reads and writes the data with which a batch (a queue transaction) enforces rules. None of this
+//! runs if the batch's tasks match no rule.
+//!
+//! A *limit counter* (in SQL, an allowance) tracks how much of a rule's limit is in use. A *wait
+//! lane* is a queue of jobs (tasks) that an exhausted counter blocks. Locking a counter also
+//! protects its wait lanes. The lanes of a counter are served in the order of their positions,
+//! which interleave the fairness groups (the column `party`).
 
 use std::collections::{BTreeSet, HashSet};
 
@@ -18,14 +23,15 @@ use crate::sql::locks::Locks;
 use crate::sql::{Failure, Row, Sql, Value, Writes, values};
 use crate::tables::tasks::jobs::locks;
 
+/// The maximum number of due counters that one batch checks.
 const DUE_MAX: usize = 128;
-/// Wait lanes of one allowance that a batch chooses from.
+/// The maximum number of one counter's wait lanes that a batch considers.
 const WAIT_LANES_MAX: usize = 32;
 
 pub const INSERT_CLAIM: &str =
     "INSERT INTO rule_claims (allowance, task) VALUES (?1, ?2) ON CONFLICT DO NOTHING";
 
-/// Reads the allowances that a batch asks for.
+/// Locks and reads the limit counters that a batch requests.
 pub struct Loader<'a> {
     pub allowances: Allowances,
     pub cache: &'a RuleCache,
@@ -40,29 +46,38 @@ impl Loader<'_> {
     ) -> Result<(), Failure> {
         while admission.has_wanted() {
             let Wanted {
-                allowances: mut wanted,
+                allowances: mut requests,
                 claims,
             } = admission.take_wanted();
-            wanted
-                .values_mut()
-                .for_each(|one| one.needs_lock |= self.cache.holds_jobs(one.id));
+            for request in requests.values_mut() {
+                request.needs_lock |= self.cache.holds_jobs(request.id);
+            }
 
-            let busy = self
-                .lock(sql, wanted.values().filter(|one| one.needs_lock).collect())
+            let locked_by_others = self
+                .lock(
+                    sql,
+                    requests
+                        .values()
+                        .filter(|request| request.needs_lock)
+                        .collect(),
+                )
                 .await?;
-            wanted.retain(|id, _| !busy.contains(id));
-            let reading = self.allowances.read(sql, wanted.keys().copied().collect());
-            let (allowances, claims) = try_join(reading, claims_of(sql, claims)).await?;
+            requests.retain(|id, _| !locked_by_others.contains(id));
+
+            let reading = self
+                .allowances
+                .read(sql, requests.keys().copied().collect());
+            let (counters, claims) = try_join(reading, claims_of(sql, claims)).await?;
             admission.add_claims(claims);
 
-            for (id, stored) in allowances {
-                let Some(wanted) = wanted.remove(&id) else {
+            for (id, stored) in counters {
+                let Some(request) = requests.remove(&id) else {
                     continue;
                 };
-                let holds_jobs = admission.add(wanted, stored);
+                let is_blocking = admission.add(request, stored);
                 self.cache.set_holds_jobs(
                     id,
-                    holds_jobs && matches!(wanted.bound, Some(Bound::Use(_))),
+                    is_blocking && matches!(request.bound, Some(Bound::Use(_))),
                 );
             }
         }
@@ -70,43 +85,52 @@ impl Loader<'_> {
         Ok(())
     }
 
-    /// Only the first locks are in the order that all nodes share. Later ones are not waited for
-    /// unless the batch needs them. Returns the allowances that it did not get.
+    /// Locks counters, and returns the ids of the optional ones that it skipped.
+    ///
+    /// Only a transaction's first counters are locked in the order that all nodes share. Waiting
+    /// for further counters could cause a deadlock, so later calls wait only for the required ones.
     async fn lock(
         &mut self,
         sql: &Sql<'_>,
-        wanted: Vec<&WantedAllowance>,
+        requests: Vec<&WantedAllowance>,
     ) -> Result<HashSet<AllowanceId>, Failure> {
-        let (mut needed, optional): (Vec<_>, Vec<_>) =
-            wanted.into_iter().partition(|one| !one.is_optional);
-        let keys =
-            |all: Vec<&WantedAllowance>| all.into_iter().map(|one| (one.id, one.owner)).collect();
+        let (mut required, optional): (Vec<_>, Vec<_>) = requests
+            .into_iter()
+            .partition(|request| !request.is_optional);
+        let keys = |requests: Vec<&WantedAllowance>| {
+            requests
+                .into_iter()
+                .map(|request| (request.id, request.owner))
+                .collect()
+        };
+
         if self.allowances.has_locks() {
-            self.allowances.lock(sql, keys(needed)).await?;
+            self.allowances.lock(sql, keys(required)).await?;
             return self.allowances.try_lock(sql, keys(optional)).await;
         }
 
-        let stalled = match self.locks {
+        let long_locked = match self.locks {
             Locks::Wait => HashSet::new(),
             Locks::Skip => {
                 SHARED_ROWS
-                    .stalled(sql, optional.iter().map(|one| one.id).collect())
+                    .stalled(sql, optional.iter().map(|request| request.id).collect())
                     .await?
             }
         };
-        needed.extend(
+        required.extend(
             optional
                 .into_iter()
-                .filter(|one| !stalled.contains(&one.id)),
+                .filter(|request| !long_locked.contains(&request.id)),
         );
 
         self.allowances
-            .lock(sql, keys(needed))
+            .lock(sql, keys(required))
             .await
-            .map(|()| stalled)
+            .map(|()| long_locked)
     }
 }
 
+/// Returns the counters against which these running tasks count.
 async fn claims_of(
     sql: &Sql<'_>,
     tasks: BTreeSet<TaskId>,
@@ -148,52 +172,57 @@ async fn wait_lanes(sql: &Sql<'_>, allowance: AllowanceId) -> Result<Vec<WaitLan
         .await
 }
 
-/// Has the assigner admit jobs from the wait lanes of the allowances that have room.
+/// Lets the assigner release jobs from the wait lanes of the counters that have spare capacity.
 pub async fn serve_wait_lanes(
     sql: &Sql<'_>,
     assigner: &mut Assigner<'_>,
     loader: &mut Loader<'_>,
 ) -> Result<(), Failure> {
-    let with_room = assigner.admission.with_room();
+    let counters_with_capacity = assigner.admission.with_room();
     let mut reads = Vec::new();
-    for id in &with_room {
+    for id in &counters_with_capacity {
         reads.push(wait_lanes(sql, *id));
     }
 
-    let mut chosen = Vec::new();
-    for (id, lanes) in with_room.iter().zip(sql.pipelined(reads).await?) {
-        chosen.extend(assigner.choose_wait_lanes(*id, lanes));
+    let mut chosen_lanes = Vec::new();
+    for (id, lanes) in counters_with_capacity
+        .iter()
+        .zip(sql.pipelined(reads).await?)
+    {
+        chosen_lanes.extend(assigner.choose_wait_lanes(*id, lanes));
     }
 
     let mut reads = Vec::new();
-    for (row, limit) in &chosen {
+    for (row, limit) in &chosen_lanes {
         reads.push(locks::front_of_wait_lane(sql, row.lane, *limit));
     }
 
-    let fronts = sql.pipelined(reads).await?;
-    fronts
-        .iter()
-        .for_each(|rows| assigner.want_allowances_for_rows(rows));
+    let first_jobs_by_lane = sql.pipelined(reads).await?;
+    for rows in &first_jobs_by_lane {
+        assigner.want_allowances_for_rows(rows);
+    }
     loader.load(sql, &mut assigner.admission).await?;
 
-    for ((lane, limit), rows) in chosen.into_iter().zip(fronts) {
+    for ((lane, limit), rows) in chosen_lanes.into_iter().zip(first_jobs_by_lane) {
         assigner.serve_wait_lane(lane, limit, rows);
     }
     Ok(())
 }
 
+/// Returns the position after which a fairness group's next wait lane goes. It is the counter's
+/// lowest position or the group's highest, whichever is greater.
 async fn front(
     sql: &Sql<'_>,
-    (allowance, party): (AllowanceId, Option<[u8; 16]>),
+    (counter_id, group): (AllowanceId, Option<[u8; 16]>),
 ) -> Result<i64, Failure> {
-    // An older node leaves the position at 0.
+    // A node of an older release leaves the position at 0, so that value is ignored.
     let query = "SELECT greatest(coalesce((SELECT min(position) FROM wait_lanes WHERE allowance = ?1 AND position > 0), 0),
         coalesce((SELECT max(position) FROM wait_lanes WHERE allowance = ?1 AND party = ?2 AND party IS NOT NULL), 0))";
-    sql.one(query, &values![allowance, party], |row| row.take())
+    sql.one(query, &values![counter_id, group], |row| row.take())
         .await
 }
 
-/// Gives the wait lanes that are new or were served their next positions.
+/// Assigns new positions to the wait lanes that have received jobs or have been served.
 async fn position_lanes(sql: &Sql<'_>, changes: &mut RuleChanges) -> Result<(), Failure> {
     let lanes = changes
         .served_lanes
@@ -214,11 +243,12 @@ async fn position_lanes(sql: &Sql<'_>, changes: &mut RuleChanges) -> Result<(), 
     Ok(())
 }
 
-/// It follows the jobs' own rows, which show whether a wait lane is empty.
+/// Writes a batch's changes to claims, counters and wait lanes. Call this after saving the jobs,
+/// because their rows show whether a wait lane is empty.
 pub async fn write(
     sql: &Sql<'_>,
     changes: &mut RuleChanges,
-    allowances: &Allowances,
+    counters: &Allowances,
 ) -> Result<(), Failure> {
     position_lanes(sql, changes).await?;
     let mut writes = Writes::default();
@@ -239,7 +269,7 @@ pub async fn write(
             .map(|task| Vec::from(values![*task])),
     );
 
-    allowances.write(&changes.allowances, &mut writes);
+    counters.write(&changes.allowances, &mut writes);
     writes.add(
         "INSERT INTO wait_lanes (lane, owner, allowance, served_at, party, position) VALUES (?1, ?2, ?3, ?4, ?5, ?6)
             ON CONFLICT (lane) DO UPDATE SET allowance = excluded.allowance, position = excluded.position

@@ -1,13 +1,15 @@
-//! Owners' rules. Batches use a copy in memory, and check its version in a statement that they run
-//! anyway.
+//! Stores rules, which are an owner's limits on how many of their tasks run and on how much those
+//! tasks use. Each limit has *limit counters* (the table `allowances`), one for each value of the
+//! rule's `per` tag. Tasks that a limit blocks are moved to a separate queue, called a *wait lane*.
 //!
-//! A task that matches no rule therefore costs no statement. A claim under a rule is a row in
-//! `rule_claims` that is written and deleted together with the claim, so there is no counter that
-//! could leak.
+//! A batch (a queue transaction) uses a cached copy of the rules, and checks the copy's version in
+//! a statement that it runs anyway. A task that matches no rule therefore costs no extra statement.
+//! A running task that counts against a limit has a row in `rule_claims`. That row is written and
+//! deleted together with the worker's claim, so the count cannot drift.
 //!
-//! When a rate limit is exhausted, the allowance stores the time at which to check its waiting
-//! tasks again. When a rule changes, all of the owner's wait lanes are attached to one allowance
-//! that is due, so that batches check each lane again. `node/store/src/conformance/rules.rs`
+//! When a rate limit is exhausted, its counter stores the time at which to check the waiting tasks
+//! again. When a rule changes, all of the owner's wait lanes are attached to one counter that is
+//! due immediately, so that every lane is checked again. `node/store/src/conformance/rules.rs`
 //! simulates this with crashes.
 
 pub mod allowances;
@@ -43,17 +45,18 @@ use crate::{Database, SqlStore};
 
 const RULES_MAX: usize = 100;
 const SET_BYTES_MAX: usize = 1024 * 1024;
-/// The name of the pause that stands for rules which cannot be read.
+/// The name of the rule that replaces an owner's unreadable rules. It pauses all tasks.
 const DAMAGED: &str = "damaged rules";
 
 const HOLDING_MAX: usize = 16_384;
 
-/// What this node has last read of the rules and the webhooks.
+/// This node's cached copy of the rules, and of whether any webhook exists.
 pub struct RuleCache {
     rules: Mutex<Arc<Rulebook>>,
     has_webhooks: AtomicBool,
-    /// The allowances for meters that have held jobs back. A batch locks these together with its
-    /// others.
+    /// The counters of usage limits that have recently blocked jobs (queued tasks). A claim
+    /// normally reads a usage counter without a lock, but a batch locks these ones along with its
+    /// other counters.
     holding: Cache<AllowanceId, ()>,
 }
 
@@ -80,48 +83,56 @@ impl RuleCache {
         self.holding.get(&id).is_some()
     }
 
-    fn set_holds_jobs(&self, id: AllowanceId, holds_jobs: bool) {
-        if holds_jobs {
+    fn set_holds_jobs(&self, id: AllowanceId, is_blocking: bool) {
+        if is_blocking {
             self.holding.insert(id, ());
         } else {
             self.holding.remove(&id);
         }
     }
 
-    /// Reads what has changed. The rules then stay as they are until the transaction ends.
+    /// Updates the cache and returns the current rules. The rules then cannot change until the
+    /// transaction ends.
     pub async fn refresh(&self, sql: &Sql<'_>) -> Result<Arc<Rulebook>, Failure> {
         let query = format!("SELECT {VERSION}, EXISTS ({})", webhooks::ANY);
         let (version, has_webhooks) = sql
             .one(&query, &[], |row| Ok((row.take()?, row.take()?)))
             .await?;
         self.has_webhooks.store(has_webhooks, Ordering::Relaxed);
+
         if version == self.get().version {
             return Ok(self.get());
         }
 
-        // The version falls when an owner is erased, or a standby takes over that lacks a change.
-        let mut rules = Some(self.get())
-            .filter(|known| known.version <= version)
-            .unwrap_or_default();
-        let changed = "SELECT owner, document FROM rule_sets WHERE version > ?1";
-        let changed = sql
-            .many(changed, &values![rules.version], read_owned_set)
+        // The stored version can go down, if an owner is erased or a standby database that lacks a
+        // change takes over. All rules must then be read again.
+        let cached = self.get();
+        let mut rules = if cached.version <= version {
+            cached
+        } else {
+            Arc::default()
+        };
+        let query = "SELECT owner, document FROM rule_sets WHERE version > ?1";
+        let changed_sets = sql
+            .many(query, &values![rules.version], read_owned_set)
             .await?;
-        let book = Arc::make_mut(&mut rules);
-        book.version = version;
-        book.sets.extend(
-            changed
+
+        let rulebook = Arc::make_mut(&mut rules);
+        rulebook.version = version;
+        rulebook.sets.extend(
+            changed_sets
                 .into_iter()
                 .map(|(owner, set)| (owner, Arc::new(set))),
         );
 
-        book.sets.retain(|_, set| !set.is_empty());
+        rulebook.sets.retain(|_, set| !set.is_empty());
         *self.rules.lock() = rules.clone();
         Ok(rules)
     }
 }
 
-/// Tasks must not run without their rules, so damaged rules pause all of their owner's tasks.
+/// Parses an owner's rules. Tasks must not run without their limits, so corrupt rules pause all of
+/// the owner's tasks.
 fn read_set(cell: Cell<'_>) -> RuleSet {
     serde_json::from_slice(cell.bytes()).unwrap_or_else(|_| {
         Damage::somewhere_in("rule_sets").report();
@@ -142,6 +153,7 @@ async fn set_of(sql: &Sql<'_>, owner: UserId) -> Result<RuleSet, Failure> {
         .unwrap_or_default())
 }
 
+/// Adds or replaces one of an owner's rules, or deletes it if `rule` is `None`.
 async fn change(
     sql: &Sql<'_>,
     owner: UserId,
@@ -151,21 +163,26 @@ async fn change(
 ) -> Result<(), Failure> {
     sql.lock("LOCK TABLE rule_sets IN EXCLUSIVE MODE", &[])
         .await?;
+
     let mut set = set_of(sql, owner).await?;
-    let before = set.remove(name);
+    let old_rule = set.remove(name);
     set.extend(rule.map(|rule| (name.to_owned(), rule.clone())));
     let document = Json::of(&set);
     if set.len() > RULES_MAX || document.as_bytes().len() > SET_BYTES_MAX {
         return Err(StoreError::LimitReached.into());
     }
 
-    // By the time too, so that a version which was lost does not come again.
+    // The version is at least the current time, so that a version that was lost in a failover is
+    // never reused.
     let upsert = "INSERT INTO rule_sets (owner, version, document)
         VALUES (?1, greatest((SELECT coalesce(max(version), 0) + 1 FROM rule_sets), ?2), ?3)
         ON CONFLICT (owner) DO UPDATE SET version = excluded.version, document = excluded.document";
     sql.defer(upsert, &values![owner, now.unix_ms() * 1_000, document])
         .await?;
-    if let Some(deleted) = before.as_ref().filter(|_| rule.is_none()) {
+
+    if rule.is_none()
+        && let Some(deleted) = &old_rule
+    {
         for meter in deleted.meters().into_iter().chain([RUNNING]) {
             let [first, last] = AllowanceIds::of(owner, name, deleted, meter).range();
             for table in ["allowances", "allowance_versions"] {
@@ -178,23 +195,29 @@ async fn change(
         }
     }
 
-    let counted = |rule: &Rule| {
+    // If the rule now counts a different set of running tasks, its claims must be counted again.
+    let running_task_filter = |rule: &Rule| {
         rule.limits_running()
             .then(|| (rule.wanted.clone(), rule.per.clone()))
     };
-    if before.as_ref().and_then(counted) != rule.and_then(counted) {
-        Box::pin(recount_claims(sql, owner, name, before.as_ref(), rule, now)).await?;
+    if old_rule.as_ref().and_then(running_task_filter) != rule.and_then(running_task_filter) {
+        Box::pin(recount_claims(
+            sql,
+            owner,
+            name,
+            old_rule.as_ref(),
+            rule,
+            now,
+        ))
+        .await?;
     }
 
-    Box::pin(open::recount(sql, owner, name, before.as_ref(), rule)).await?;
-    if sql
-        .execute(
-            "UPDATE wait_lanes SET allowance = ?1 WHERE owner = ?1",
-            &values![owner],
-        )
-        .await?
-        > 0
-    {
+    Box::pin(open::recount(sql, owner, name, old_rule.as_ref(), rule)).await?;
+
+    // Attach all of the owner's wait lanes to a counter that has the owner's id and is due now,
+    // so that their tasks are checked against the new rules.
+    let attach_lanes = "UPDATE wait_lanes SET allowance = ?1 WHERE owner = ?1";
+    if sql.execute(attach_lanes, &values![owner]).await? > 0 {
         let state = Json::of(&AllowanceState::default());
         let make_due = "INSERT INTO allowances (id, owner, due_at, state) VALUES (?1, ?1, ?2, ?3)
             ON CONFLICT (id) DO UPDATE SET due_at = excluded.due_at";
@@ -204,16 +227,17 @@ async fn change(
     Ok(())
 }
 
+/// Rebuilds a changed rule's rows in `rule_claims` from the owner's running tasks.
 async fn recount_claims(
     sql: &Sql<'_>,
     owner: UserId,
     name: &str,
-    before: Option<&Rule>,
+    old_rule: Option<&Rule>,
     rule: Option<&Rule>,
     now: Timestamp,
 ) -> Result<(), Failure> {
-    for counted in before.into_iter().chain(rule) {
-        let range = AllowanceIds::of(owner, name, counted, RUNNING)
+    for affected_rule in old_rule.into_iter().chain(rule) {
+        let range = AllowanceIds::of(owner, name, affected_rule, RUNNING)
             .range()
             .map(Value::from);
         sql.defer(
@@ -233,22 +257,23 @@ async fn recount_claims(
         return Ok(());
     };
 
-    let claimed = format!(
+    let claimed_query = format!(
         "SELECT {} FROM tasks WHERE id = ANY(ARRAY(SELECT id FROM work WHERE owner = ?1 AND phase = 'claimed'))",
         *WITHOUT_INPUT
     );
     let mut rows = Vec::new();
-    for task in sql.many(&claimed, &values![owner], read_task).await? {
-        let needs = needs_of(name, rule, &task, now)
+    for task in sql.many(&claimed_query, &values![owner], read_task).await? {
+        let limits = needs_of(name, rule, &task, now)
             .into_iter()
-            .filter(|need| matches!(need.bound, Bound::Running(_)));
-        rows.extend(needs.map(|need| Vec::from(values![need.allowance, task.id])));
+            .filter(|limit| matches!(limit.bound, Bound::Running(_)));
+        rows.extend(limits.map(|limit| Vec::from(values![limit.allowance, task.id])));
     }
 
     sql.defer_each(batch::INSERT_CLAIM, &rows).await
 }
 
-/// A rule with what is used of it: by one `value` of its tag, or by all.
+/// Returns a rule with its current usage. If `value` is given, only the usage for that value of the
+/// rule's `per` tag is counted.
 pub async fn view(
     sql: &Sql<'_>,
     owner: UserId,
@@ -256,12 +281,12 @@ pub async fn view(
     value: Option<&str>,
     now: Timestamp,
 ) -> Result<RuleView, Failure> {
-    let is_single = value.is_some() || rule.per.is_none();
-    let held = counting(
+    let has_single_counter = value.is_some() || rule.per.is_none();
+    let count_blocked = counting(
         "work WHERE turn IS NOT NULL AND lane = ANY(ARRAY(SELECT lane FROM wait_lanes WHERE allowance BETWEEN ?1 AND ?2))",
     );
     let query = format!(
-        "SELECT (SELECT count(*) FROM rule_claims WHERE allowance BETWEEN ?1 AND ?2), ({held}),
+        "SELECT (SELECT count(*) FROM rule_claims WHERE allowance BETWEEN ?1 AND ?2), ({count_blocked}),
             (SELECT {} FROM allowances a WHERE id = ?1)",
         allowances::STATE
     );
@@ -276,7 +301,7 @@ pub async fn view(
 
     let range_of = |meter: &str| {
         let ids = AllowanceIds::of(owner, &name, &rule, meter);
-        if is_single {
+        if has_single_counter {
             [ids.for_value(value); 2]
         } else {
             ids.range()
@@ -294,12 +319,12 @@ pub async fn view(
         .chain(rule.limits_running().then_some(RUNNING))
     {
         let [first, last] = range_of(meter);
-        let (running, held, state): (u64, u64, AllowanceState) =
+        let (running, blocked, state): (u64, u64, AllowanceState) =
             sql.one(&query, &values![first, last], read).await?;
-        in_use.held = (in_use.held + held).min(COUNTED_MAX);
+        in_use.held = (in_use.held + blocked).min(COUNTED_MAX);
         if meter == RUNNING {
             in_use.running = Some(running);
-        } else if let Some(period) = rule.period(now).filter(|_| is_single) {
+        } else if has_single_counter && let Some(period) = rule.period(now) {
             in_use
                 .used
                 .get_or_insert_default()
@@ -317,8 +342,8 @@ pub async fn view(
 }
 
 impl SqlStore {
-    /// Like `write`, for a transaction that creates `task` outside a batch. It enforces the limits
-    /// on open tasks.
+    /// Like `write`, but for a transaction that creates `task` outside a batch. It enforces the
+    /// rules' limits on open tasks.
     pub(crate) fn write_submission<T>(
         &self,
         task: Arc<Task>,
@@ -337,12 +362,12 @@ impl SqlStore {
         task: Arc<Task>,
         create: Arc<Statements>,
     ) -> StoreResult<Output> {
-        let attempt = |has_stale_rules: bool| -> Transaction<Output> {
+        let attempt = |must_reload_rules: bool| -> Transaction<Output> {
             let task = task.clone();
             let create = create.clone();
             let cache = self.rules.clone();
             transaction!(|sql| {
-                let rules = if has_stale_rules {
+                let rules = if must_reload_rules {
                     Box::pin(cache.refresh(sql)).await?
                 } else {
                     cache.get()
@@ -381,8 +406,8 @@ impl RuleStore for SqlStore {
             return self.write(run()).await;
         };
 
-        // All batches queue behind a change that waits for its lock, so it gives up before they
-        // would.
+        // While a change waits for its table lock, all batches wait behind it. The change therefore
+        // gives up sooner than a batch would.
         let lock_wait = database.contention.lock_wait / 2;
         let statements = |_| run().statements;
         Typed::new(Box::pin(database.contention.write_in_turns(

@@ -1,11 +1,12 @@
-//! Counts open tasks for the rules that limit them.
+//! Enforces the rules that limit how many open (unfinished) tasks an owner has.
 //!
-//! Each counted task has a row in `rule_open_tasks`, which is written with the task and deleted by
-//! the transaction that ends it. A submission locks its allowances before any task, and then counts
-//! their rows. Ending a task needs no such lock.
+//! Each counted task has a row in `rule_open_tasks` for each limit counter (in SQL, an allowance)
+//! that applies to it. The row is written with the task, and deleted by the transaction that ends
+//! the task. A submission locks its counters before any task, and then counts their rows. Ending a
+//! task needs no such lock.
 //!
-//! A batch can reject one task without failing the others. A transaction that creates a top-level
-//! task outside a batch must use `write_submission`.
+//! A batch (a queue transaction) can reject one task without failing the others. A transaction that
+//! creates a top-level task outside a batch must use `write_submission`.
 
 use std::collections::HashMap;
 
@@ -28,12 +29,12 @@ use crate::tables::tasks::columns::{WITHOUT_INPUT, read_task};
 use crate::tables::tasks::rules_version::{VERSION, check_version};
 use crate::tables::tasks::selection::has_tag;
 
-/// The most tasks that a new limit may find open. All batches wait while a rule changes, so
-/// counting must be quick.
+/// A limit cannot be added while more open tasks than this match it. All batches wait while a rule
+/// changes, so counting must be quick.
 const RECOUNTED_MAX: usize = 10_000;
 const INSERT: &str = "INSERT INTO rule_open_tasks (allowance, task) VALUES (?1, ?2)";
 
-/// The allowances that may reject a task, each with its owner.
+/// Returns the counters whose limits could reject a task, each with its owner.
 pub fn allowances_of(rules: &Rulebook, task: &Task) -> Vec<(AllowanceId, UserId)> {
     limits_of(rules, task)
         .filter(|limit| limit.max.is_some())
@@ -41,23 +42,23 @@ pub fn allowances_of(rules: &Rulebook, task: &Task) -> Vec<(AllowanceId, UserId)
         .collect()
 }
 
-/// Locks these allowances, and returns their ids.
+/// Locks these counters, and returns their ids.
 pub async fn lock(
     sql: &Sql<'_>,
     rules: &Rulebook,
-    mut wanted: Vec<(AllowanceId, UserId)>,
+    mut counters: Vec<(AllowanceId, UserId)>,
     now: Timestamp,
 ) -> Result<Vec<AllowanceId>, Failure> {
-    wanted.sort_unstable();
-    wanted.dedup();
-    let ids = wanted.iter().map(|(id, _)| *id).collect();
+    counters.sort_unstable();
+    counters.dedup();
+    let ids = counters.iter().map(|(id, _)| *id).collect();
     Allowances::new(rules.version, now)
-        .lock(sql, wanted)
+        .lock(sql, counters)
         .await?;
     Ok(ids)
 }
 
-/// Counts the tasks of locked allowances. Fails with `Conflict` if the rules have changed.
+/// Counts the open tasks of locked counters. Fails with `Conflict` if the rules have changed.
 pub async fn read(
     sql: &Sql<'_>,
     rules: &Rulebook,
@@ -82,14 +83,18 @@ pub async fn read(
     Ok(OpenCounts::new(counts))
 }
 
+/// Returns the rows of `rule_open_tasks` for a new task.
 fn rows_of(rules: &Rulebook, task: &Task) -> Vec<Vec<Value<'static>>> {
-    let limits = limits_of(rules, task).filter(|_| !task.status.is_final());
-    limits
+    if task.status.is_final() {
+        return Vec::new();
+    }
+
+    limits_of(rules, task)
         .map(|limit| Vec::from(values![limit.allowance, task.id]))
         .collect()
 }
 
-/// Counts the new tasks among a batch's jobs.
+/// Adds the rows for the new tasks of a batch.
 pub async fn add_new(sql: &Sql<'_>, rules: &Rulebook, jobs: &[Job]) -> Result<(), Failure> {
     let rows: Vec<_> = jobs
         .iter()
@@ -100,8 +105,8 @@ pub async fn add_new(sql: &Sql<'_>, rules: &Rulebook, jobs: &[Job]) -> Result<()
     sql.defer_each(INSERT, &rows).await
 }
 
-/// Runs statements that create `task` outside a batch, and fails if that exceeds a limit, or with
-/// `Conflict` if the rules have changed.
+/// Runs the statements that create `task` outside a batch. Fails if the task exceeds a limit, and
+/// fails with `Conflict` if the rules have changed.
 pub async fn create_within_limits(
     sql: &Sql<'_>,
     rules: &Rulebook,
@@ -115,14 +120,14 @@ pub async fn create_within_limits(
         )
         .await?;
     } else {
-        check_version(
-            sql.one(&format!("SELECT {VERSION}"), &[], |row| row.take())
-                .await?,
-            rules.version,
-        )?;
+        let stored_version = sql
+            .one(&format!("SELECT {VERSION}"), &[], |row| row.take())
+            .await?;
+        check_version(stored_version, rules.version)?;
     }
 
     let locked = lock(sql, rules, allowances_of(rules, task), task.created_at).await?;
+
     // The check comes last, because a repeated request creates nothing and must not be rejected.
     let output = create.run(sql).await?;
     let rows = rows_of(rules, task);
@@ -141,7 +146,7 @@ pub async fn create_within_limits(
     Ok(output)
 }
 
-/// The query for an owner's open top-level tasks that a rule may match.
+/// Builds the query for the owner's open top-level tasks that may match a rule.
 fn candidates(owner: UserId, rule: &Rule) -> (String, Vec<Value<'static>>) {
     let mut values = Vec::from(values![owner, RECOUNTED_MAX + 1]);
     let mut bind = |value| {
@@ -152,25 +157,25 @@ fn candidates(owner: UserId, rule: &Rule) -> (String, Vec<Value<'static>>) {
         "client_owner = ?1 AND status IN ('pending', 'in_progress') AND parent IS NULL".to_owned(),
     ];
 
-    // SQLite ignores the case of ASCII letters only, so it could miss other spellings of a
-    // capability.
+    // SQLite ignores case only for ASCII letters, so a condition on a non-ASCII capability could
+    // miss tasks. Such a condition is left out.
     let tags = rule
         .wanted
         .iter()
         .flat_map(Tags::iter)
         .filter(|(name, value)| *name != CAPABILITY || value.is_ascii());
     conditions.extend(tags.map(|(name, value)| has_tag("tasks", name, value, &mut bind)));
-    (
-        format!(
-            "SELECT {} FROM tasks WHERE {} LIMIT ?2",
-            *WITHOUT_INPUT,
-            conditions.join(" AND ")
-        ),
-        values,
-    )
+
+    let query = format!(
+        "SELECT {} FROM tasks WHERE {} LIMIT ?2",
+        *WITHOUT_INPUT,
+        conditions.join(" AND ")
+    );
+    (query, values)
 }
 
-/// Rewrites a rule's rows if a change makes it count other tasks. The caller has locked all rules.
+/// Rebuilds a rule's rows if the changed rule counts a different set of tasks. The caller must have
+/// locked the table of rules.
 pub async fn recount(
     sql: &Sql<'_>,
     owner: UserId,
@@ -179,9 +184,9 @@ pub async fn recount(
     after: Option<&Rule>,
 ) -> Result<(), Failure> {
     let [before, after] = [before, after].map(|rule| rule.filter(|rule| rule.limits_open()));
-    if before
-        .zip(after)
-        .is_some_and(|(old, new)| old.wanted == new.wanted && old.per == new.per)
+    if let (Some(old), Some(new)) = (before, after)
+        && old.wanted == new.wanted
+        && old.per == new.per
     {
         return Ok(());
     }
@@ -223,7 +228,7 @@ pub async fn recount(
     sql.defer_each(INSERT, &rows).await
 }
 
-/// The number of open tasks in a range of allowances.
+/// Counts the open tasks in an inclusive range of counter ids.
 pub async fn count(sql: &Sql<'_>, range: [AllowanceId; 2]) -> Result<u64, Failure> {
     sql.count(
         "SELECT count(*) FROM rule_open_tasks WHERE allowance BETWEEN ?1 AND ?2",

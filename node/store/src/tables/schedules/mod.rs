@@ -1,4 +1,5 @@
-//! Schedules. A schedule's row is locked before any conversation or task.
+//! Stores schedules, which start tasks at set times. To avoid deadlocks, a transaction locks a
+//! schedule's row before any conversation or task.
 
 use std::collections::HashMap;
 use std::sync::LazyLock;
@@ -25,10 +26,11 @@ use crate::sql::pages::{before, counting, page, page_rows};
 use crate::sql::{Failure, Row, Sql, Value, transaction, values};
 use crate::tables::tasks::retries;
 
-/// What [`read`] reads.
+/// The columns that [`read_schedule`] expects.
 pub const COLUMNS: &str = "id, client, external_client, name, definition, next_at, is_paused, runs, last_task, version, updated_at";
 
-/// What [`read_stored`] reads.
+/// [`COLUMNS`], followed by the id of the schedule's last task (or its retry) if that is still
+/// open.
 static WITH_OPEN_TASK: LazyLock<String> = LazyLock::new(|| {
     let last_run = retries::current_query("schedules.last_task");
     format!(
@@ -36,7 +38,7 @@ static WITH_OPEN_TASK: LazyLock<String> = LazyLock::new(|| {
     )
 });
 
-/// Takes [`state`].
+/// Updates the columns that change over time. [`state_values`] returns the parameters.
 const UPDATE_STATE: &str =
     "UPDATE schedules SET next_at = ?2, is_paused = ?3, runs = ?4, last_task = ?5, due_at = ?6,
     updated_at = ?7, version = ?8 WHERE id IN (?1)";
@@ -71,7 +73,7 @@ fn read_stored(row: &mut Row<'_>) -> Result<StoredSchedule, Failure> {
     })
 }
 
-/// The id and the columns that change, with the next version.
+/// Returns the parameters of [`UPDATE_STATE`], with the version incremented.
 fn state(schedule: &Schedule) -> Vec<Value<'_>> {
     Vec::from(values![
         schedule.id,
@@ -94,7 +96,7 @@ async fn lock(sql: &Sql<'_>, id: ScheduleId) -> Result<Option<Schedule>, Failure
     .await
 }
 
-/// The versions of those schedules that no other transaction has locked.
+/// Locks the schedules that no other transaction has locked, and returns their versions.
 pub async fn try_lock(
     sql: &Sql<'_>,
     ids: Vec<ScheduleId>,
@@ -108,22 +110,23 @@ pub async fn try_lock(
     Ok(versions.into_iter().collect())
 }
 
-/// Writes locked schedules after their firing, and deletes those that have expired.
+/// Saves locked schedules after they have fired, and deletes those that have expired.
 pub async fn save_fired(
     sql: &Sql<'_>,
     schedules: &[Schedule],
     now: Timestamp,
 ) -> Result<(), Failure> {
-    let (mut expired, kept): (Vec<_>, Vec<_>) = schedules
+    let (mut expired, active): (Vec<_>, Vec<_>) = schedules
         .iter()
         .partition(|schedule| schedule.has_expired(now));
     sql.each(
         UPDATE_STATE,
-        &kept.into_iter().map(state).collect::<Vec<_>>(),
+        &active.into_iter().map(state).collect::<Vec<_>>(),
     )
     .await?;
 
-    // Each deletion locks its client's count.
+    // Each deletion locks the row that counts the client's schedules. A fixed order avoids
+    // deadlocks.
     expired.sort_by_key(|schedule| schedule.owner.client);
     for schedule in expired {
         delete(sql, &ScheduleSelection::One(schedule.id)).await?;
@@ -131,6 +134,7 @@ pub async fn save_fired(
     Ok(())
 }
 
+/// Inserts a schedule. Returns `false` if it already exists.
 async fn insert(sql: &Sql<'_>, schedule: &Schedule) -> Result<bool, Failure> {
     let insert =
         "INSERT INTO schedules (id, next_at, is_paused, runs, last_task, due_at, updated_at, version,
@@ -155,7 +159,8 @@ async fn insert(sql: &Sql<'_>, schedule: &Schedule) -> Result<bool, Failure> {
     Ok(sql.execute(insert, &row).await? > 0)
 }
 
-/// The limit that a schedule exceeds which was just inserted. That has locked its client's count.
+/// Returns the limit that a newly inserted schedule exceeds, if any. The insert has locked the row
+/// that counts the client's schedules, so concurrent inserts cannot change the counts.
 async fn exceeded_limit(
     sql: &Sql<'_>,
     declaration: &Declaration,
@@ -166,8 +171,9 @@ async fn exceeded_limit(
         per_end_user,
         ..
     } = declaration;
-    if row_counts::of(sql, row_counts::SCHEDULES, owner.client.as_bytes()).await? > per_agent.value
-    {
+
+    let agent_count = row_counts::of(sql, row_counts::SCHEDULES, owner.client.as_bytes()).await?;
+    if agent_count > per_agent.value {
         return Ok(Some(*per_agent));
     }
     if owner.external_client.is_none() {
@@ -180,9 +186,11 @@ async fn exceeded_limit(
             &values![owner.id()],
         )
         .await?;
-    Ok(Some(*per_end_user).filter(|limit| count > limit.value as u64))
+    let is_exceeded = count > per_end_user.value as u64;
+    Ok(is_exceeded.then_some(*per_end_user))
 }
 
+/// Creates a schedule, or updates the existing schedule with the same id.
 async fn declare(
     sql: &Sql<'_>,
     declaration: &Declaration,
@@ -213,6 +221,7 @@ async fn declare(
         stored
     };
 
+    // If a task declares the schedule, that task must still be open.
     let is_open = "SELECT 1 FROM tasks WHERE id = ?1 AND ended_at IS NULL FOR SHARE";
     if let Some(task) = declaration.by
         && !sql.exists(is_open, &values![task]).await?
@@ -243,8 +252,8 @@ async fn delete(sql: &Sql<'_>, selection: &ScheduleSelection) -> Result<usize, F
     let delete = format!("DELETE FROM schedules WHERE {column} = ?1 RETURNING id");
     let deleted: Vec<[u8; 16]> = sql.many(&delete, &values![value], |row| row.take()).await?;
     if !deleted.is_empty() {
-        // A stored response repeats the schedule's input, and a later erasure could no longer find
-        // it.
+        // A response that is stored for an idempotency key contains the schedule's input. Once the
+        // schedule is gone, an erasure could no longer find that response.
         idempotency::erase_responses(sql, &deleted, usize::MAX).await?;
     }
     Ok(deleted.len())
@@ -281,8 +290,8 @@ async fn due(
     limit: usize,
 ) -> Result<Vec<(DueCursor, StoredSchedule)>, Failure> {
     let (due_at, client) = after.unwrap_or((Timestamp::default(), AgentId::from_bytes([0; 16])));
-    // Two ranges, since SQLite would walk through the rest of the cursor's own rows for a
-    // comparison of pairs.
+    // The query uses two ranges instead of comparing `(due_at, client)` as a pair. For a pair,
+    // SQLite would also step through the remaining rows that equal the cursor.
     let range = |condition: &str| {
         format!(
             "SELECT * FROM (SELECT due_at, client, {} FROM schedules WHERE {condition} AND due_at <= ?1

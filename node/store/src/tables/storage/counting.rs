@@ -1,4 +1,8 @@
-//! Counts an owner's bytes, in short reads. `octet_length` does not read the values.
+//! Recounts the bytes that a user or an end user stores, for storage quotas.
+//!
+//! The count uses many short reads instead of one long transaction. It is cheap for large values,
+//! because `octet_length` does not read them. Each row also counts a fixed overhead, which is
+//! [`RECORD_BYTES`] or [`ROW_BYTES`].
 
 use std::sync::LazyLock;
 
@@ -15,11 +19,11 @@ use crate::SqlStore;
 use crate::catalog::{Counted, TABLES};
 use crate::sql::{Failure, Row, Sql, Value, transaction, values};
 
-/// Rows of one read.
+/// The maximum number of rows in one read.
 const ROWS_MAX: usize = 250;
 const FIRST_ID: Value<'static> = Value::Id([0; 16]);
 
-/// The bytes of these columns of a row.
+/// Returns the SQL expression for the size of these comma-separated columns in one row.
 fn lengths(columns: &str) -> String {
     columns
         .split(", ")
@@ -28,15 +32,16 @@ fn lengths(columns: &str) -> String {
         .join(" + ")
 }
 
-/// The bytes of these columns in all `rows`.
-fn total(columns: &str, rows: &str) -> String {
+/// Returns the SQL expression for the size of these columns in all rows that `from_clause` selects.
+fn total(columns: &str, from_clause: &str) -> String {
     format!(
-        "coalesce((SELECT sum({ROW_BYTES} + {}) FROM {rows}), 0)",
+        "coalesce((SELECT sum({ROW_BYTES} + {}) FROM {from_clause}), 0)",
         lengths(columns)
     )
 }
 
-/// The bytes in the catalog's tables that belong to one row of an outer query, each as an SQL sum.
+/// SQL expressions, generated from the table catalog, that sum the bytes that belong to one task,
+/// agent or app of an outer query.
 #[derive(Default)]
 struct CatalogSums {
     of_task: Vec<String>,
@@ -67,6 +72,8 @@ static CATALOG_SUMS: LazyLock<CatalogSums> = LazyLock::new(|| {
     sums
 });
 
+/// Returns the SQL expression for the bytes that belong to a row of `tasks`. A conversation is
+/// counted with its last task.
 fn task_bytes() -> String {
     let chunks = CATALOG_SUMS.of_task_with_chunks.join(" + ");
     let packed = "coalesce((SELECT packed_bytes FROM streams WHERE task = tasks.id), 0)";
@@ -75,14 +82,16 @@ fn task_bytes() -> String {
         "conversations c WHERE c.id = tasks.conversation AND last_turn = tasks.id",
     );
     let steps = "coalesce((SELECT sum(bytes) FROM steps WHERE task = tasks.id), 0)";
-    let own = lengths("input, output, error, metadata, claims, tags");
+    let task_row = lengths("input, output, error, metadata, claims, tags");
+
     format!(
-        "{RECORD_BYTES} + {own} + {steps} + {conversation} + CASE WHEN has_chunks THEN {chunks} + {packed} ELSE 0 END + {}",
+        "{RECORD_BYTES} + {task_row} + {steps} + {conversation} + CASE WHEN has_chunks THEN {chunks} + {packed} ELSE 0 END + {}",
         CATALOG_SUMS.of_task.join(" + ")
     )
 }
 
-/// A file in a bucket counts too.
+/// Returns the SQL expression for the size of a row of `files`. Files in an object storage bucket
+/// count too.
 fn file_bytes() -> String {
     format!("CASE WHEN state = 'discarded' THEN 0 ELSE {RECORD_BYTES} + size END")
 }
@@ -118,39 +127,41 @@ impl PageQuery {
     }
 }
 
-/// Rows that are read in the order of an index on `(by, key)`.
+/// A scan of the rows that have `filter_value` in `filter_column`. It reads them in pages, through
+/// an index on `(filter_column, key_column)`.
 struct Rows<'a> {
     table: &'a str,
     by: &'a str,
     value: Value<'static>,
     key: &'a str,
-    /// Below every key.
+    /// A value that sorts before every key.
     first: Value<'static>,
 }
 
 impl Rows<'_> {
-    /// Calls `visit` with each row's key, and the value of the expression `number` for it.
+    /// Calls `visit` with each row's key, and with the value of the SQL `expression` for that row.
     async fn each(
         self,
         store: &SqlStore,
-        number: &str,
+        expression: &str,
         mut visit: impl FnMut(&Value<'static>, u64),
     ) -> StoreResult<()> {
         let Self {
             table,
-            by,
+            by: filter_column,
             value,
             key,
             first: mut after,
         } = self;
-        let matches = if matches!(value, Value::Null) {
+
+        let comparison = if matches!(value, Value::Null) {
             "IS NULL AND ?1::uuid IS NULL"
         } else {
             "= ?1"
         };
 
         let query = format!(
-            "SELECT {key}, ({number})::bigint FROM {table} WHERE {by} {matches} AND {key} > ?2 ORDER BY {by}, {key} LIMIT {ROWS_MAX}"
+            "SELECT {key}, ({expression})::bigint FROM {table} WHERE {filter_column} {comparison} AND {key} > ?2 ORDER BY {filter_column}, {key} LIMIT {ROWS_MAX}"
         );
         loop {
             let page = PageQuery {
@@ -160,7 +171,11 @@ impl Rows<'_> {
             let rows = store
                 .read_scan(transaction!(|sql| page.run(sql).await))
                 .await?;
-            rows.iter().for_each(|row| visit(&row.key, row.number));
+            for row in &rows {
+                visit(&row.key, row.number);
+            }
+
+            // A page that is not full is the last.
             let Some(Measured { key: last, .. }) = rows.into_iter().nth(ROWS_MAX - 1) else {
                 return Ok(());
             };
@@ -180,9 +195,11 @@ impl Rows<'_> {
         condition: &str,
     ) -> StoreResult<Vec<Value<'static>>> {
         let mut keys = Vec::new();
-        let number = format!("CASE WHEN {condition} THEN 1 ELSE 0 END");
-        Box::pin(self.each(store, &number, |key, holds| {
-            keys.extend((holds > 0).then(|| key.clone()))
+        let expression = format!("CASE WHEN {condition} THEN 1 ELSE 0 END");
+        Box::pin(self.each(store, &expression, |key, is_match| {
+            if is_match > 0 {
+                keys.push(key.clone());
+            }
         }))
         .await?;
         Ok(keys)
@@ -190,36 +207,43 @@ impl Rows<'_> {
 }
 
 pub async fn count(store: &SqlStore, owner: QuotaOwner) -> StoreResult<u64> {
-    let owned = |table, by| Rows {
+    let owned_rows = |table, owner_column| Rows {
         table,
-        by,
+        by: owner_column,
         value: owner.into(),
         key: "id",
         first: FIRST_ID,
     };
-    let mut bytes = owned("tasks", "client_owner")
+    let mut bytes = owned_rows("tasks", "client_owner")
         .sum(store, &task_bytes())
         .await?;
-    bytes += owned("agents", "owner").sum(store, &agent_bytes()).await?;
+    bytes += owned_rows("agents", "owner")
+        .sum(store, &agent_bytes())
+        .await?;
 
-    let has_sent =
+    let has_created_rows =
         "coalesce((SELECT 1 FROM messages WHERE from_agent = agents.id ORDER BY from_agent, seq LIMIT 1),
         (SELECT 1 FROM schedules WHERE client = agents.id ORDER BY client, id LIMIT 1),
         (SELECT 1 FROM files WHERE client = agents.id ORDER BY client, id LIMIT 1),
         (SELECT 1 FROM negotiations WHERE client = agents.id ORDER BY client, listed_as LIMIT 1)) = 1";
 
-    for agent in owned("agents", "owner").keys_where(store, has_sent).await? {
+    for agent in owned_rows("agents", "owner")
+        .keys_where(store, has_created_rows)
+        .await?
+    {
         bytes += sent_by(store, agent).await?;
     }
 
     if owner.is_some() {
-        // A channel's `bytes` and a message's `bytes_end` count from the channel's beginning.
+        // A realtime channel's `bytes` and a message's `bytes_end` are running totals, so the
+        // oldest message is enough to calculate the size of the history. `said` is the published
+        // message.
         let history = format!(
             "SELECT coalesce(sum((SELECT c.bytes - bytes_end + octet_length(said) + (c.last_seq - seq + 1) * {ROW_BYTES}
                 FROM app_messages WHERE channel = c.id ORDER BY seq LIMIT 1)), 0) FROM app_channels c WHERE app = apps.id"
         );
         let other_tables = CATALOG_SUMS.of_app.join(" + ");
-        bytes += owned("apps", "owner")
+        bytes += owned_rows("apps", "owner")
             .sum(store, &format!("({history}) + {other_tables}"))
             .await?;
     }
@@ -227,10 +251,22 @@ pub async fn count(store: &SqlStore, owner: QuotaOwner) -> StoreResult<u64> {
     Ok(bytes + Box::pin(instances(store, owner)).await?)
 }
 
-/// Other tasks for an end user are the backend's or a worker's doing. The user only adds messages
-/// and answers to those.
+/// Returns whether a task began with an end user's message, and so counts in full against that
+/// user. Other tasks were created by the backend or a worker. In those, only the messages and
+/// answers that the user has added count.
 fn has_message(record: &QueueRecord) -> bool {
     record.links.has_message || record.links.turn_of().is_some()
+}
+
+/// One task's contribution to an end user's usage.
+struct EndUserTask {
+    id: TaskId,
+    total_bytes: u64,
+    /// 1 if the task is open, and otherwise 0.
+    open_count: u64,
+    queue_record: Option<Json>,
+    /// The size of the messages and answers that were added to the task.
+    reply_bytes: u64,
 }
 
 pub async fn of_end_user(
@@ -266,39 +302,48 @@ pub async fn of_end_user(
         let query = query.clone();
         let name = name.to_owned();
         let read = |row: &mut Row<'_>| {
-            Ok((
-                row.take()?,
-                row.take()?,
-                row.take()?,
-                row.take()?,
-                row.take()?,
-            ))
+            Ok(EndUserTask {
+                id: row.take()?,
+                total_bytes: row.take()?,
+                open_count: row.take()?,
+                queue_record: row.take()?,
+                reply_bytes: row.take()?,
+            })
         };
 
-        let rows: Vec<(TaskId, u64, u64, Option<Json>, u64)> = store
+        let rows: Vec<EndUserTask> = store
             .read(transaction!(|sql| sql
                 .many(&query, &values![&name, client, after], read)
                 .await))
             .await?;
 
-        for (_, bytes, open, record, reply_bytes) in &rows {
-            let record: Option<QueueRecord> = record.as_ref().and_then(|json| json.parse().ok());
+        for task in &rows {
+            let record: Option<QueueRecord> = task
+                .queue_record
+                .as_ref()
+                .and_then(|json| json.parse().ok());
             if let Some(record) = record.filter(has_message) {
-                usage.bytes += bytes;
-                // Posts and reminders that wait must not keep the user from writing.
-                usage.open_turns += if record.is_instruction { 0 } else { *open };
+                usage.bytes += task.total_bytes;
+                // Pending instructions, such as reminders, are not the user's own messages, so they
+                // must not keep the user from writing.
+                if !record.is_instruction {
+                    usage.open_turns += task.open_count;
+                }
             } else {
-                usage.bytes += reply_bytes;
+                usage.bytes += task.reply_bytes;
             }
         }
 
-        let Some((last, ..)) = rows.get(ROWS_MAX - 1) else {
+        // A page that is not full is the last.
+        let Some(last) = rows.get(ROWS_MAX - 1) else {
             return Ok(usage);
         };
-        after = *last;
+        after = last.id;
     }
 }
 
+/// Counts the bytes of the messages, schedules and files that an agent has created, and of the
+/// negotiations in which it is the client.
 async fn sent_by(store: &SqlStore, agent: Value<'static>) -> StoreResult<u64> {
     let messages = Rows {
         table: "messages",
@@ -331,28 +376,20 @@ async fn sent_by(store: &SqlStore, agent: Value<'static>) -> StoreResult<u64> {
         key: "listed_as",
         first: FIRST_ID,
     };
-    let agreement = total("document", "agreements WHERE negotiation = negotiations.id");
-    let mut bytes = messages
-        .sum(store, &format!("{ROW_BYTES} + {}", lengths("payload")))
-        .await?;
-    bytes += schedules
-        .sum(
-            store,
-            &format!("{RECORD_BYTES} + {}", lengths("definition")),
-        )
-        .await?;
 
+    let message_bytes = format!("{ROW_BYTES} + {}", lengths("payload"));
+    let schedule_bytes = format!("{RECORD_BYTES} + {}", lengths("definition"));
+    let agreement = total("document", "agreements WHERE negotiation = negotiations.id");
+    let negotiation_bytes = format!(
+        "{RECORD_BYTES} + {agreement} + {}",
+        lengths("terms, offers")
+    );
+
+    let mut bytes = messages.sum(store, &message_bytes).await?;
+    bytes += schedules.sum(store, &schedule_bytes).await?;
     bytes += files.sum(store, &file_bytes()).await?;
-    Ok(bytes
-        + negotiations
-            .sum(
-                store,
-                &format!(
-                    "{RECORD_BYTES} + {agreement} + {}",
-                    lengths("terms, offers")
-                ),
-            )
-            .await?)
+    bytes += negotiations.sum(store, &negotiation_bytes).await?;
+    Ok(bytes)
 }
 
 async fn instances(store: &SqlStore, owner: QuotaOwner) -> StoreResult<u64> {

@@ -1,4 +1,8 @@
-//! Each owner's stored bytes: the last count, and what the nodes have added since.
+//! Tracks how many bytes each user stores, for storage quotas.
+//!
+//! `storage_usage.bytes` is the result of the last full recount, plus the bytes that nodes have
+//! reported since. `due_at` is the time of the next recount. When the owner's data changes, that
+//! time moves forward to `earliest_at`.
 
 mod counting;
 
@@ -15,11 +19,11 @@ use smol_str::SmolStr;
 use crate::SqlStore;
 use crate::sql::{Dialect, Failure, Row, Sql, transaction, values};
 
-/// The key of all that has no owner.
+/// The key under which data without an owner is counted.
 pub const OWNERLESS: UserId = UserId::from_bytes([0; 16]);
 
-/// The owner that the instances of the class `c` count against. Anybody can create instances of an
-/// open class.
+/// The SQL expression for the user who is charged for the instances of the hosted agent class `c`.
+/// It is NULL for a class that needs no credential, because anybody can create its instances.
 const CLASS_OWNER: &str = "CASE WHEN c.needs_credential OR c.access_min > 0
     THEN coalesce((SELECT id FROM users WHERE id = c.owner), (SELECT a.owner FROM agents a WHERE a.id = c.owner)) END";
 
@@ -28,15 +32,16 @@ fn key(owner: QuotaOwner) -> UserId {
 }
 
 async fn add(sql: &Sql<'_>, added: &BTreeMap<QuotaOwner, u64>) -> Result<(), Failure> {
-    let add = "INSERT INTO storage_usage (owner, bytes) VALUES (?1, ?2) ON CONFLICT (owner)
+    let upsert = "INSERT INTO storage_usage (owner, bytes) VALUES (?1, ?2) ON CONFLICT (owner)
         DO UPDATE SET bytes = storage_usage.bytes + excluded.bytes, due_at = storage_usage.earliest_at";
     let rows: Vec<_> = added
         .iter()
         .map(|(owner, bytes)| Vec::from(values![key(*owner), *bytes]))
         .collect();
-    sql.each(add, &rows).await.map(drop)
+    sql.each(upsert, &rows).await.map(drop)
 }
 
+/// Stores the result of a recount, or deletes the row if the user no longer exists.
 async fn save(sql: &Sql<'_>, owner: QuotaOwner, count: Count) -> Result<(), Failure> {
     if owner.is_some()
         && !sql
@@ -52,8 +57,9 @@ async fn save(sql: &Sql<'_>, owner: QuotaOwner, count: Count) -> Result<(), Fail
             .map(drop);
     }
 
-    // When two counts run at once, the first to end is kept.
-    let save = "UPDATE storage_usage SET bytes = bytes - ?2 + ?4, counted_at = greatest(?5, counted_at + 1), earliest_at = ?6,
+    // Bytes that were added during the recount are preserved. If two recounts run at once, only the
+    // first to finish is stored.
+    let update = "UPDATE storage_usage SET bytes = bytes - ?2 + ?4, counted_at = greatest(?5, counted_at + 1), earliest_at = ?6,
             due_at = CASE WHEN due_at = earliest_at THEN ?6::bigint ELSE ?7::bigint END
         WHERE owner = ?1 AND counted_at = ?3";
     let Count {
@@ -65,7 +71,7 @@ async fn save(sql: &Sql<'_>, owner: QuotaOwner, count: Count) -> Result<(), Fail
     } = count;
 
     sql.execute(
-        save,
+        update,
         &values![
             key(owner),
             before.bytes,
@@ -124,7 +130,8 @@ impl StorageStore for SqlStore {
     }
 
     async fn begin_count(&self, owner: QuotaOwner, until: Timestamp) -> StoreResult<Usage> {
-        // The two times are equal again if something changes during the count.
+        // `due_at` is set just after `earliest_at`. A change during the recount makes the two
+        // equal, which is how `save_recount` detects the change.
         const BEGIN: &str = "UPDATE storage_usage SET earliest_at = ?2, due_at = ?2::bigint + 1 WHERE owner = ?1 RETURNING bytes, counted_at";
         let read = |row: &mut Row<'_>| {
             Ok(Usage {

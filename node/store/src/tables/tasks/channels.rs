@@ -1,5 +1,12 @@
-//! Task channels: chunks in both directions, progress and checkpoints. Every change locks the
-//! task's row, so both directions, the task's status and its provider stay as they were read.
+//! Stores task channels. A task channel carries two streams of binary chunks between a task's
+//! client and its provider (input and output), as well as the provider's progress and checkpoints.
+//!
+//! The sender numbers each chunk (the column `seq`), and chunks may arrive out of order. The column
+//! `nth` numbers the chunks in order of arrival. The column `heard_by` is the agent that was last
+//! notified of the stream.
+//!
+//! Chunks, progress and checkpoints are written only after locking the task's row, so the streams,
+//! the task's status and its provider cannot change during the transaction.
 
 use std::collections::HashMap;
 
@@ -24,19 +31,25 @@ use crate::sql::pages::whole;
 use crate::sql::row::broken;
 use crate::sql::{Dialect, Failure, Row, Sql, Value, transaction, values};
 
-/// Chunks deleted per write; each can be 256 KiB.
+/// The maximum number of chunks that one write deletes. Each chunk can have 256 KiB.
 const PURGE_ROWS_MAX: usize = 256;
 
 fn read_direction(row: &mut Row<'_>) -> Result<Direction, Failure> {
     Direction::of_number(row.take()?).ok_or_else(broken)
 }
 
-/// A stream's key and state, and the agent that was notified of it.
-type Stream = ((TaskId, Direction), StreamState, Option<AgentId>);
+/// A row of `task_channel_streams`.
+struct Stream {
+    task: TaskId,
+    direction: Direction,
+    state: StreamState,
+    notified_agent: Option<AgentId>,
+}
 
 fn read_stream(row: &mut Row<'_>) -> Result<Stream, Failure> {
-    let of = (row.take()?, read_direction(row)?);
-    let state = StreamState {
+    let task = row.take()?;
+    let direction = read_direction(row)?;
+    let mut state = StreamState {
         base: row.take()?,
         last_seq: row.take()?,
         chunks: row.take()?,
@@ -44,23 +57,31 @@ fn read_stream(row: &mut Row<'_>) -> Result<Stream, Failure> {
         closing: None,
     };
 
-    let (checksum, total_size): (Option<[u8; 32]>, Option<u64>) = (row.take()?, row.take()?);
-    let closing = checksum.zip(total_size);
-    let closing = closing.map(|(sum, total_size)| Closing {
-        checksum: Checksum::from_bytes(sum),
-        total_size,
-    });
-    Ok((of, StreamState { closing, ..state }, row.take()?))
+    let checksum: Option<[u8; 32]> = row.take()?;
+    let total_size: Option<u64> = row.take()?;
+    if let (Some(checksum), Some(total_size)) = (checksum, total_size) {
+        state.closing = Some(Closing {
+            checksum: Checksum::from_bytes(checksum),
+            total_size,
+        });
+    }
+
+    Ok(Stream {
+        task,
+        direction,
+        state,
+        notified_agent: row.take()?,
+    })
 }
 
-async fn streams(sql: &Sql<'_>, tasks: Value<'_>) -> Result<Vec<Stream>, Failure> {
-    let list =
+async fn streams(sql: &Sql<'_>, task_ids: Value<'_>) -> Result<Vec<Stream>, Failure> {
+    let query =
         "SELECT task, direction, base, last_seq, chunks, bytes, checksum, total_size, heard_by
         FROM task_channel_streams WHERE task = ANY(?1)";
-    sql.many(list, &[tasks], read_stream).await
+    sql.many(query, &[task_ids], read_stream).await
 }
 
-/// The newest checkpoint of a task.
+/// Returns the newest checkpoint that was saved through the task's channel.
 pub async fn checkpoint(sql: &Sql<'_>, task: TaskId) -> Result<Option<Checkpoint>, Failure> {
     let read = |row: &mut Row<'_>| damaged::checkpoint(row, "task_checkpoints");
     sql.optional(
@@ -71,16 +92,23 @@ pub async fn checkpoint(sql: &Sql<'_>, task: TaskId) -> Result<Option<Checkpoint
     .await
 }
 
-/// A task and its channel.
+/// Reads a task together with the state of its channel.
 pub async fn channel(sql: &Sql<'_>, id: TaskId) -> Result<ChannelState, Failure> {
     // Read the task first: if it has ended, the streams read next are final.
     let task = reads::task(sql, id).await?;
-    let found = streams(sql, Value::ids([id])).await?;
-    let of = |direction| found.iter().find(|((_, of), ..)| *of == direction);
-    let state = |direction| of(direction).map_or_else(StreamState::default, |(_, state, _)| *state);
+    let stored_streams = streams(sql, Value::ids([id])).await?;
+    let find_stream = |direction: Direction| {
+        stored_streams
+            .iter()
+            .find(|stream| stream.direction == direction)
+    };
 
     // A stream without a row has not started.
-    let heard_by = |direction| of(direction).map_or(Some(NOBODY), |(.., by)| *by);
+    let state =
+        |direction| find_stream(direction).map_or_else(StreamState::default, |stream| stream.state);
+    let heard_by =
+        |direction| find_stream(direction).map_or(Some(NOBODY), |stream| stream.notified_agent);
+
     Ok(ChannelState {
         input: state(Direction::Input),
         output: state(Direction::Output),
@@ -90,7 +118,7 @@ pub async fn channel(sql: &Sql<'_>, id: TaskId) -> Result<ChannelState, Failure>
     })
 }
 
-/// Locks and reads tasks. All transactions lock in id order.
+/// Locks and reads tasks. To avoid deadlocks, all transactions lock tasks in id order.
 async fn lock(sql: &Sql<'_>, tasks: Value<'_>) -> Result<HashMap<TaskId, TaskFacts>, Failure> {
     let query = "SELECT id, status, client, provider FROM tasks WHERE id = ANY(?1) ORDER BY id FOR NO KEY UPDATE";
     let read = |row: &mut Row<'_>| {
@@ -115,7 +143,8 @@ async fn lock_one(sql: &Sql<'_>, task: TaskId) -> Result<TaskFacts, Failure> {
         .ok_or(Failure::Refused(StoreError::NotFound))
 }
 
-/// Checksums of chunks already stored at the seqs of `puts`.
+/// Returns the checksums of the chunks that are already stored under the sequence numbers in
+/// `puts`, so that resent chunks can be recognised.
 async fn known(
     sql: &Sql<'_>,
     puts: &[PutChunk],
@@ -138,23 +167,24 @@ async fn known(
         .collect())
 }
 
-/// Stores chunks of any tasks in order, by the rules of [`Batch`].
+/// Stores chunks, which may belong to different tasks, in the given order. [`Batch`] decides
+/// whether each chunk is accepted.
 pub async fn put_chunks(
     sql: &Sql<'_>,
     puts: &[PutChunk],
     bounds: StreamBounds,
 ) -> Result<Vec<Result<Taken, Refusal>>, Failure> {
-    let mut of: Vec<TaskId> = puts.iter().map(|put| put.task).collect();
-    of.sort_unstable();
-    of.dedup();
-    let of = Value::ids(of);
+    let mut task_ids: Vec<TaskId> = puts.iter().map(|put| put.task).collect();
+    task_ids.sort_unstable();
+    task_ids.dedup();
+    let task_ids = Value::ids(task_ids);
 
-    // Read after locking, to see rows that another transaction just added.
-    let tasks = lock(sql, of.clone()).await?;
-    let streams = streams(sql, of)
+    // The streams are read after locking, to see rows that another transaction has just added.
+    let tasks = lock(sql, task_ids.clone()).await?;
+    let streams = streams(sql, task_ids)
         .await?
         .into_iter()
-        .map(|(of, state, _)| (of, state))
+        .map(|stream| ((stream.task, stream.direction), stream.state))
         .collect();
 
     let mut batch = Batch {
@@ -164,10 +194,10 @@ pub async fn put_chunks(
         ..Batch::default()
     };
     let results: Vec<_> = puts.iter().map(|put| batch.take(put, bounds)).collect();
-    let mut new = Vec::new();
+    let mut new_rows = Vec::new();
 
     for (put, result) in puts.iter().zip(&results) {
-        if let Ok(Taken::New(nth)) = result {
+        if let Ok(Taken::New(arrival_number)) = result {
             let task = put.task;
             let direction = put.direction.number();
             let chunk = &put.chunk;
@@ -176,23 +206,23 @@ pub async fn put_chunks(
                 task,
                 direction,
                 chunk.seq,
-                *nth,
+                *arrival_number,
                 &put.digest.0,
                 chunk.is_base64,
                 content
             ];
-            new.push(Vec::from(row));
+            new_rows.push(Vec::from(row));
         }
     }
 
-    if new.is_empty() {
+    if new_rows.is_empty() {
         return Ok(results);
     }
 
     let insert =
         "INSERT INTO task_channel_chunks (task, direction, seq, nth, digest, is_base64, content)
         VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7)";
-    sql.each(insert, &new).await?;
+    sql.each(insert, &new_rows).await?;
 
     for (task, direction) in &batch.grown {
         if let Some(state) = batch.streams.get(&(*task, *direction)) {
@@ -200,10 +230,10 @@ pub async fn put_chunks(
         }
     }
 
-    let grown = Value::ids(batch.grown.iter().map(|(task, _)| *task));
+    let tasks_with_new_chunks = Value::ids(batch.grown.iter().map(|(task, _)| *task));
     sql.execute(
         "UPDATE tasks SET has_chunks = true WHERE id = ANY(?1) AND has_chunks = false",
-        &[grown],
+        &[tasks_with_new_chunks],
     )
     .await?;
 
@@ -219,7 +249,7 @@ async fn put_stream(
     direction: Direction,
     state: &StreamState,
 ) -> Result<(), Failure> {
-    let put = "INSERT INTO task_channel_streams (task, direction, base, last_seq, chunks, bytes, heard_by)
+    let upsert = "INSERT INTO task_channel_streams (task, direction, base, last_seq, chunks, bytes, heard_by)
         VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7) ON CONFLICT (task, direction) DO UPDATE
         SET base = excluded.base, last_seq = excluded.last_seq, chunks = excluded.chunks, bytes = excluded.bytes";
     let direction = direction.number();
@@ -232,14 +262,15 @@ async fn put_stream(
     } = *state;
 
     sql.execute(
-        put,
+        upsert,
         &values![task, direction, base, last_seq, chunks, bytes, NOBODY],
     )
     .await?;
     Ok(())
 }
 
-/// Chunks of a stream, at most about `bytes_max` of them but at least one if there is one.
+/// Reads a range of a stream's chunks, up to about `bytes_max` bytes. The first chunk is returned
+/// even if it is larger.
 pub async fn read_chunks(
     sql: &Sql<'_>,
     task: TaskId,
@@ -247,19 +278,25 @@ pub async fn read_chunks(
     range: ChunkRange,
     bytes_max: usize,
 ) -> Result<Vec<StoredChunk>, Failure> {
-    let (order, after, nth_max, than) = match range {
+    let (order_column, after, nth_max, reference_seq) = match range {
         ChunkRange::BySeq { after, nth_max } => {
             ("seq", after.map_or(-1, whole), whole(nth_max), None)
         }
         ChunkRange::Late {
-            than,
+            than: reference_seq,
             after,
             nth_max,
-        } => ("seq", after.map_or(-1, whole), whole(nth_max), Some(than)),
+        } => (
+            "seq",
+            after.map_or(-1, whole),
+            whole(nth_max),
+            Some(reference_seq),
+        ),
         ChunkRange::ByArrival { after } => ("nth", whole(after), i64::MAX, None),
     };
 
-    let late = match than {
+    // A late chunk has a lower sequence number than the reference chunk, but arrived after it.
+    let late_condition = match reference_seq {
         Some(_) => {
             "AND seq < ?5 AND nth > (SELECT nth FROM task_channel_chunks WHERE task = ?1 AND direction = ?2 AND seq = ?5)"
         }
@@ -267,10 +304,10 @@ pub async fn read_chunks(
     };
 
     let mut values = Vec::from(values![task, direction.number(), after, nth_max]);
-    values.extend(than.map(Value::from));
-    let chunks = format!(
+    values.extend(reference_seq.map(Value::from));
+    let chunks_query = format!(
         "SELECT nth, seq, is_base64, content FROM task_channel_chunks
-         WHERE task = ?1 AND direction = ?2 AND {order} > ?3 AND nth <= ?4 {late} ORDER BY {order}"
+         WHERE task = ?1 AND direction = ?2 AND {order_column} > ?3 AND nth <= ?4 {late_condition} ORDER BY {order_column}"
     );
 
     let read = |row: &mut Row<'_>| {
@@ -289,18 +326,18 @@ pub async fn read_chunks(
 
     let query = match sql.dialect() {
         // SQLite reads rows lazily, so the query needs no byte limit.
-        Dialect::Sqlite => chunks,
+        Dialect::Sqlite => chunks_query,
         // PostgreSQL can sum the sizes without reading the values.
         Dialect::Postgres => {
-            let rows = values.len() + 1;
-            let bytes = values.len() + 2;
+            let rows_parameter = values.len() + 1;
+            let bytes_parameter = values.len() + 2;
             values.extend(values![bytes_max / ROW_BYTES + 1, bytes_max]);
             format!(
                 "SELECT nth, seq, is_base64, content FROM (
                     SELECT *, octet_length(content) + {ROW_BYTES} AS weight,
-                        sum(octet_length(content) + {ROW_BYTES}) OVER (ORDER BY {order}) AS bytes
-                    FROM ({chunks} LIMIT ?{rows}) x) y
-                 WHERE bytes <= ?{bytes} OR bytes = weight ORDER BY {order}"
+                        sum(octet_length(content) + {ROW_BYTES}) OVER (ORDER BY {order_column}) AS bytes
+                    FROM ({chunks_query} LIMIT ?{rows_parameter}) x) y
+                 WHERE bytes <= ?{bytes_parameter} OR bytes = weight ORDER BY {order_column}"
             )
         }
     };
@@ -319,7 +356,7 @@ pub async fn read_chunks(
 /// Overhead counted per chunk, in addition to its payload.
 const ROW_BYTES: usize = 64;
 
-/// Closes a stream, unless it has changed since it was checked.
+/// Closes a stream. Fails with `Conflict` if the stream has changed since the caller checked it.
 pub async fn close(
     sql: &Sql<'_>,
     close: &CloseStream,
@@ -328,28 +365,29 @@ pub async fn close(
     let CloseStream {
         task,
         direction,
-        by,
+        by: sender,
         checked,
         closing,
     } = *close;
-    let begins = match lock_one(sql, task).await?.admit(by, direction.sender()) {
-        Ok(begins) => begins,
+    let starts_task = match lock_one(sql, task).await?.admit(sender, direction.sender()) {
+        Ok(starts_task) => starts_task,
         Err(refusal) => return Ok(Err(refusal)),
     };
 
-    let found = streams(sql, Value::ids([task]))
+    let current_state = streams(sql, Value::ids([task]))
         .await?
         .into_iter()
-        .find(|((_, of), ..)| *of == direction);
-    if found.map_or_else(StreamState::default, |(_, state, _)| state) != checked {
+        .find(|stream| stream.direction == direction)
+        .map_or_else(StreamState::default, |stream| stream.state);
+    if current_state != checked {
         return Err(StoreError::Conflict.into());
     }
 
     put_stream(sql, task, direction, &checked).await?;
-    let end = "UPDATE task_channel_streams SET checksum = ?1, total_size = ?2, closed_at = ?3
+    let update = "UPDATE task_channel_streams SET checksum = ?1, total_size = ?2, closed_at = ?3
         WHERE task = ?4 AND direction = ?5";
     sql.execute(
-        end,
+        update,
         &values![
             &closing.checksum.0,
             closing.total_size,
@@ -360,7 +398,7 @@ pub async fn close(
     )
     .await?;
 
-    if begins {
+    if starts_task {
         writes::begin(sql, &[(task, now)]).await?;
     }
     Ok(Ok(()))
@@ -371,10 +409,10 @@ pub async fn note_heard(
     sql: &Sql<'_>,
     task: TaskId,
     direction: Direction,
-    by: AgentId,
+    agent: AgentId,
 ) -> Result<(), Failure> {
-    let note = "UPDATE task_channel_streams SET heard_by = ?1 WHERE task = ?2 AND direction = ?3";
-    sql.execute(note, &values![by, task, direction.number()])
+    let update = "UPDATE task_channel_streams SET heard_by = ?1 WHERE task = ?2 AND direction = ?3";
+    sql.execute(update, &values![agent, task, direction.number()])
         .await?;
     Ok(())
 }
@@ -383,20 +421,22 @@ pub async fn note_heard(
 pub async fn set_progress(
     sql: &Sql<'_>,
     task: TaskId,
-    by: AgentId,
+    provider: AgentId,
     progress: &Progress,
     now: Timestamp,
 ) -> Result<Result<(), Refusal>, Failure> {
-    match lock_one(sql, task).await?.admit(by, Side::Provider) {
-        Ok(true) => drop(writes::begin(sql, &[(task, now)]).await?),
-        Ok(false) => {}
+    let starts_task = match lock_one(sql, task).await?.admit(provider, Side::Provider) {
+        Ok(starts_task) => starts_task,
         Err(refusal) => return Ok(Err(refusal)),
+    };
+    if starts_task {
+        writes::begin(sql, &[(task, now)]).await?;
     }
 
-    let set = "UPDATE tasks SET progress_percent = ?1, progress_message = ?2, updated_at = greatest(?3, updated_at + 1)
+    let update = "UPDATE tasks SET progress_percent = ?1, progress_message = ?2, updated_at = greatest(?3, updated_at + 1)
         WHERE id = ?4";
     sql.execute(
-        set,
+        update,
         &values![progress.percent.get(), progress.message.as_ref(), now, task],
     )
     .await?;
@@ -407,26 +447,30 @@ pub async fn set_progress(
 pub async fn set_checkpoint(
     sql: &Sql<'_>,
     task: TaskId,
-    by: AgentId,
-    new: &Checkpoint,
+    provider: AgentId,
+    new_checkpoint: &Checkpoint,
     now: Timestamp,
 ) -> Result<Result<bool, Refusal>, Failure> {
-    let begins = match lock_one(sql, task).await?.admit(by, Side::Provider) {
-        Ok(begins) => begins,
+    let starts_task = match lock_one(sql, task).await?.admit(provider, Side::Provider) {
+        Ok(starts_task) => starts_task,
         Err(refusal) => return Ok(Err(refusal)),
     };
-    let is_new = match new.replaces(checkpoint(sql, task).await?.as_ref()) {
+    let is_new = match new_checkpoint.replaces(checkpoint(sql, task).await?.as_ref()) {
         Ok(is_new) => is_new,
         Err(refusal) => return Ok(Err(refusal)),
     };
+
     if is_new {
-        let keep = "INSERT INTO task_checkpoints (task, seq, state, updated_at) VALUES (?1, ?2, ?3, ?4)
+        let upsert = "INSERT INTO task_checkpoints (task, seq, state, updated_at) VALUES (?1, ?2, ?3, ?4)
             ON CONFLICT (task) DO UPDATE SET seq = excluded.seq, state = excluded.state, updated_at = excluded.updated_at";
-        sql.execute(keep, &values![task, new.seq, &new.state, now])
-            .await?;
+        sql.execute(
+            upsert,
+            &values![task, new_checkpoint.seq, &new_checkpoint.state, now],
+        )
+        .await?;
     }
 
-    if is_new && begins {
+    if is_new && starts_task {
         writes::begin(sql, &[(task, now)]).await?;
     }
     Ok(Ok(is_new))
@@ -434,9 +478,9 @@ pub async fn set_checkpoint(
 
 /// Deletes up to `PURGE_ROWS_MAX` chunks of a task's channel; returns the count.
 pub async fn purge(sql: &Sql<'_>, task: TaskId) -> Result<usize, Failure> {
-    let drop = "DELETE FROM task_channel_chunks WHERE ctid = ANY(ARRAY(
+    let delete = "DELETE FROM task_channel_chunks WHERE ctid = ANY(ARRAY(
         SELECT ctid FROM task_channel_chunks WHERE task = ?1 LIMIT ?2))";
-    sql.execute(drop, &values![task, PURGE_ROWS_MAX]).await
+    sql.execute(delete, &values![task, PURGE_ROWS_MAX]).await
 }
 
 #[async_trait]

@@ -1,12 +1,14 @@
-//! The table `cleanups`. Its rows change only while their task is locked, so the end of a task sees
-//! all of them.
+//! Stores cleanups. A cleanup is work that a handler registers to run after its own task has ended,
+//! such as deleting temporary files. Rows of `cleanups` change only while their task is locked, so
+//! the transaction that ends the task sees all of them.
 //!
-//! A worker stores a cleanup by renewing its claim. The batch that ends the task turns the rows
-//! into tasks, and reads this table only if the task has `has_cleanups`. Cleanup tasks belong to no
-//! tree or conversation. They run one at a time, because the end of each one releases the next.
+//! A worker sends a new cleanup along with a renewal of its claim. The batch (queue transaction)
+//! that ends the task turns the rows into tasks, and reads this table only if the task has
+//! `has_cleanups` set. Cleanup tasks have no parent or conversation. They run one at a time: each
+//! is blocked until the previous one ends.
 //!
-//! The ended task's outcome is read again whenever a cleanup is claimed, so an erasure has no copy
-//! of it to find.
+//! The ended task's result is not copied into its cleanups, but read whenever a cleanup is claimed.
+//! An erasure therefore has no further copy to find.
 
 use std::collections::HashSet;
 
@@ -27,10 +29,10 @@ use crate::sql::{Failure, Row, Sql, Value, values};
 
 const COLUMNS: &str = "id, number, step, agent, runs_when, bytes, capability, input";
 
-/// Stores a batch's changes to cleanups. Returns the new jobs for the cleanups of the tasks that
-/// the batch has ended.
+/// Stores the cleanups that a batch has registered or withdrawn. Returns new jobs (queue entries)
+/// for the cleanups of the tasks that ended in the batch.
 pub async fn apply(sql: &Sql<'_>, jobs: &[Job], now: Timestamp) -> Result<Vec<Job>, Failure> {
-    let mut ended = Vec::new();
+    let mut ended_tasks = Vec::new();
     let mut reads = Vec::new();
     for job in jobs {
         let Some(task) = job.task().filter(|task| task.has_cleanups()) else {
@@ -44,35 +46,37 @@ pub async fn apply(sql: &Sql<'_>, jobs: &[Job], now: Timestamp) -> Result<Vec<Jo
         }
 
         if job.has_just_ended() {
-            ended.push(task);
+            ended_tasks.push(task);
             reads.push(pending(sql, job.id));
         }
     }
 
-    if ended.is_empty() {
+    if ended_tasks.is_empty() {
         return Ok(Vec::new());
     }
 
-    let found = sql.pipelined(reads).await?;
-    let (mut new, mut submitted) = (Vec::new(), Vec::new());
-    for (task, pending) in ended.into_iter().zip(found) {
+    let pending_by_task = sql.pipelined(reads).await?;
+    let mut new_jobs = Vec::new();
+    let mut submitted_rows = Vec::new();
+    for (task, pending) in ended_tasks.into_iter().zip(pending_by_task) {
         for (id, cleanup) in cleanups::tasks_for(task, pending, now) {
-            submitted.push(Vec::from(values![task.id, id, cleanup.id]));
-            new.push(Job::new_task(cleanup.into()));
+            submitted_rows.push(Vec::from(values![task.id, id, cleanup.id]));
+            new_jobs.push(Job::new_task(cleanup.into()));
         }
     }
 
-    let held: HashSet<TaskId> = new.iter().filter_map(Job::next_cleanup).collect();
-    for job in &mut new {
-        job.hold_if(held.contains(&job.id));
+    // Every cleanup that follows another one must wait for its predecessor.
+    let blocked_ids: HashSet<TaskId> = new_jobs.iter().filter_map(Job::next_cleanup).collect();
+    for job in &mut new_jobs {
+        job.hold_if(blocked_ids.contains(&job.id));
     }
 
     sql.defer_each(
         "UPDATE cleanups SET submitted = ?3 WHERE task IN (?1) AND id = ?2",
-        &submitted,
+        &submitted_rows,
     )
     .await?;
-    Ok(new)
+    Ok(new_jobs)
 }
 
 async fn store(sql: &Sql<'_>, task: TaskId, change: &CleanupChange) -> Result<(), Failure> {
@@ -115,8 +119,10 @@ async fn store(sql: &Sql<'_>, task: TaskId, change: &CleanupChange) -> Result<()
     }
 }
 
-/// An erasure bans its agents first, and must not find new tasks of theirs afterwards.
+/// Returns the cleanups that have yet to be submitted, each with the owner of its agent.
 async fn pending(sql: &Sql<'_>, task: TaskId) -> Result<Vec<(Cleanup, Option<UserId>)>, Failure> {
+    // Cleanups of banned agents are skipped. An erasure bans its agents first, and relies on no new
+    // tasks being created for them afterwards.
     let query = "SELECT id, step, agent, runs_when, capability, input, (SELECT a.owner FROM agents a WHERE a.id = c.agent)
         FROM cleanups c WHERE task = ?1 AND withdrawn_by IS NULL AND submitted IS NULL
             AND (SELECT a.status FROM agents a WHERE a.id = c.agent) <> 'banned' ORDER BY number";
@@ -137,12 +143,12 @@ async fn pending(sql: &Sql<'_>, task: TaskId) -> Result<Vec<(Cleanup, Option<Use
     sql.many(query, &values![task], read).await
 }
 
-/// Gives a retry the cleanups and withdrawals whose steps it will replay instead of running. Its
-/// steps must be stored already.
+/// Copies cleanups to a retry. The retry will not run its completed steps again, so it inherits the
+/// cleanups that those steps registered or withdrew. The retry's steps must be stored already.
 pub async fn copy_to_retry(sql: &Sql<'_>, old: TaskId, retry: TaskId) -> Result<(), Failure> {
-    let kept = "SELECT key FROM steps WHERE task = ?1 AND status = 'completed'";
-    let kept = sql
-        .many(kept, &values![retry], |row| {
+    let query = "SELECT key FROM steps WHERE task = ?1 AND status = 'completed'";
+    let completed_step_hashes = sql
+        .many(query, &values![retry], |row| {
             Ok(hash_of(&row.take::<String>()?))
         })
         .await?;
@@ -152,10 +158,14 @@ pub async fn copy_to_retry(sql: &Sql<'_>, old: TaskId, retry: TaskId) -> Result<
         SELECT ?1::uuid, CASE WHEN withdrawn_by = ANY(?3) THEN withdrawn_by END, {COLUMNS} FROM cleanups
         WHERE task = ?2 AND step = ANY(?3)"
     );
-    sql.defer(&copy, &[retry.into(), old.into(), Value::Ids(kept)])
-        .await
+    sql.defer(
+        &copy,
+        &[retry.into(), old.into(), Value::Ids(completed_step_hashes)],
+    )
+    .await
 }
 
+/// Counts a task's cleanups and their bytes, to check the limits before the cleanup `id` is added.
 pub async fn totals(sql: &Sql<'_>, task: TaskId, id: CleanupId) -> Result<CleanupTotals, Failure> {
     let query =
         "SELECT count(*) FILTER (WHERE withdrawn_by IS NULL AND id <> ?2), coalesce(sum(bytes), 0)::bigint,
@@ -174,8 +184,9 @@ pub async fn list(sql: &Sql<'_>, task: TaskId) -> Result<Vec<CleanupView>, Failu
     let query = "SELECT submitted, withdrawn_by IS NOT NULL, (SELECT t.ended_at FROM tasks t WHERE t.id = ?1) IS NOT NULL,
         id, capability, runs_when FROM cleanups WHERE task = ?1 ORDER BY number";
     let read = |row: &mut Row<'_>| {
-        let (task_id, is_withdrawn, has_ended): (Option<TaskId>, bool, bool) =
-            (row.take()?, row.take()?, row.take()?);
+        let task_id: Option<TaskId> = row.take()?;
+        let is_withdrawn: bool = row.take()?;
+        let has_ended: bool = row.take()?;
         let status = match task_id {
             Some(_) => CleanupStatus::Submitted,
             None if is_withdrawn => CleanupStatus::Withdrawn,

@@ -1,6 +1,9 @@
-//! The columns of a task, declared once. Reading, writing and every list of columns go through
-//! [`Columns`] by name, so a field without its column, or a column without its field or its
-//! migrations, does not compile.
+//! Maps a task to its row in `tasks`. The columns are declared once, and all reads, writes and
+//! column lists go through [`Columns`]. The code therefore fails to compile if a field has no
+//! column, or if a column has no field or no migration.
+//!
+//! The column `queue` holds the task's queue record, a JSON document with its queue options,
+//! relatives and waits.
 
 use std::sync::LazyLock;
 
@@ -52,11 +55,12 @@ columns! {
     changing: status, provider, output, error, updated_at, ended_at, escrow, progress_percent, progress_message, queue;
 }
 
-/// Columns that the first migration gives a task.
+/// The number of columns that the first migration creates.
 const FIRST_COLUMNS: usize = 16;
-/// Columns that are not read with a task.
+/// Columns that are not read into a [`Task`]. `request` is the hash of the idempotency key.
 const OTHER_COLUMNS: [&str; 2] = ["request", "has_chunks"];
 
+/// Returns whether the migrations create as many columns as this file declares.
 const fn is_migrated(dialect: Dialect) -> bool {
     let added = migrations::occurrences(dialect, "ALTER TABLE tasks ADD COLUMN ");
     FIRST_COLUMNS + added == COUNT + OTHER_COLUMNS.len()
@@ -67,7 +71,7 @@ const _: () = assert!(
     "a new column needs its name in this file, and `ALTER TABLE tasks ADD COLUMN` in a migration for each database"
 );
 
-/// Reads any of this module's lists of columns.
+/// Reads a row that was selected with any of this module's column lists.
 pub fn read_task(row: &mut Row<'_>) -> Result<Task, Failure> {
     let cells = cells(row)?;
     let id = cells.id.get()?;
@@ -77,11 +81,12 @@ pub fn read_task(row: &mut Row<'_>) -> Result<Task, Failure> {
     let percent = percent
         .map(|percent| Percent::new(percent).ok_or_else(broken))
         .transpose()?;
-    let (root, parent): (Option<TaskId>, Option<TaskId>) = (cells.root.get()?, cells.parent.get()?);
-    let ancestors = root
-        .into_iter()
-        .chain(parent.filter(|_| parent != root))
-        .collect();
+
+    // These links are needed only if the queue record is damaged.
+    let root: Option<TaskId> = cells.root.get()?;
+    let parent: Option<TaskId> = cells.parent.get()?;
+    let parent_below_root = if parent == root { None } else { parent };
+    let ancestors = root.into_iter().chain(parent_below_root).collect();
 
     let links = Links {
         conversation: cells.conversation.get()?,
@@ -191,9 +196,11 @@ fn values_of(task: &Task) -> Columns<Value<'_>> {
     }
 }
 
-/// A listed task with more input and output than this is read on its own.
+/// A list query omits a task's input and output if together they exceed this size. The task is then
+/// read separately.
 const LISTED_BYTES_MAX: usize = 64 * 1024;
 
+/// All columns of a task.
 pub static WHOLE: LazyLock<String> = LazyLock::new(|| NAMES.all().join(", "));
 
 pub static WITHOUT_INPUT: LazyLock<String> = LazyLock::new(|| {
@@ -205,10 +212,10 @@ pub static WITHOUT_INPUT: LazyLock<String> = LazyLock::new(|| {
     .join(", ")
 });
 
-/// The columns without an input that events do not repeat.
+/// All columns, but with the input only if it is small enough to be included in notifications.
 pub static BRIEF: LazyLock<String> = LazyLock::new(|| brief_if("true"));
 
-/// The columns without the documents of large tasks.
+/// The columns for lists, which omit the input and output of large tasks.
 pub static LISTED: LazyLock<String> = LazyLock::new(|| {
     let is_small =
         format!("octet_length(input) + coalesce(octet_length(output), 0) <= {LISTED_BYTES_MAX}");
@@ -223,7 +230,8 @@ pub static LISTED: LazyLock<String> = LazyLock::new(|| {
     .join(", ")
 });
 
-/// [`BRIEF`] for the rows that meet `condition`, and [`WITHOUT_INPUT`] for the others.
+/// Returns a column list that includes a small input for the rows that meet `condition`, and no
+/// input for other rows.
 pub fn brief_if(condition: &str) -> String {
     let input = format!(
         "CASE WHEN {condition} AND octet_length(input) <= {REPEATED_INPUT_BYTES_MAX} THEN input END"
@@ -236,26 +244,26 @@ pub fn brief_if(condition: &str) -> String {
     .join(", ")
 }
 
-/// Takes [`inserted`].
+/// Inserts a task. [`insert_values`] returns the parameters.
 pub static INSERT: LazyLock<String> = LazyLock::new(|| {
     let columns = format!("{}, {}", *WHOLE, OTHER_COLUMNS.join(", "));
     format!("INSERT INTO tasks ({columns}) VALUES ({})", marks(&columns))
 });
 
-/// A task with a stream counts as having chunks from the start, so that its first chunk does not
-/// rewrite its row.
+/// Returns the parameters of [`INSERT`]. A task with a stream has `has_chunks` set from the start,
+/// so that its first chunk does not have to rewrite the row.
 pub fn inserted(task: &Task, has_stream: bool) -> Vec<Value<'_>> {
     let mut row = values_of(task).all();
     row.extend(values![task.payment.request.as_ref(), has_stream]);
     row
 }
 
-/// Takes [`updated`].
+/// Updates the columns that can change. [`update_values`] returns the parameters.
 pub static UPDATE: LazyLock<String> = LazyLock::new(|| {
     let names = NAMES.changing().into_iter();
     let changes: Vec<String> = names
         .zip(3..)
-        .map(|(name, mark)| format!("{name} = ?{mark}"))
+        .map(|(name, parameter)| format!("{name} = ?{parameter}"))
         .collect();
     format!(
         "UPDATE tasks SET {}, has_chunks = CASE WHEN ?2 AND has_chunks
@@ -265,18 +273,19 @@ pub static UPDATE: LazyLock<String> = LazyLock::new(|| {
     )
 });
 
-/// A task that ends with an empty stream has nothing to purge, unless its channel has chunks.
+/// Returns the parameters of [`UPDATE`]. If a task ends with an empty stream, `has_chunks` is
+/// cleared, unless the task's channel has chunks.
 pub fn updated(task: &Task, is_stream_empty: bool) -> Vec<Value<'_>> {
     let mut row = Vec::from(values![task.id, task.status.is_final() && is_stream_empty]);
     row.extend(values_of(task).changing());
     row
 }
 
-/// Takes [`charged`]. SQLite rewrites every index of a column that an `UPDATE` names, even if the
-/// value stays the same.
+/// Updates only the columns that change when a provider charges for part of its work. SQLite
+/// rewrites the indexes of every column that an `UPDATE` names, even if the value stays the same.
 pub const UPDATE_CHARGED: &str = "UPDATE tasks SET updated_at = ?2, queue = ?3 WHERE id IN (?1)";
 
-/// The columns that a charge changes.
+/// Returns the parameters of [`UPDATE_CHARGED`].
 pub fn charged(task: &Task) -> Vec<Value<'_>> {
     Vec::from(values![
         task.id,

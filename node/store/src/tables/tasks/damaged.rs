@@ -1,5 +1,7 @@
-//! Substitutes for the damaged documents of a job, so that it fails no batch. A job without its
-//! state, its queue record or its input cannot go on, and is cancelled.
+//! Reads a task's JSON documents, and substitutes a placeholder for any that is corrupt. One
+//! corrupt row therefore cannot fail a transaction that changes many tasks. A job (a queued task or
+//! message) cannot continue without its state, queue record or input, and is cancelled if it has
+//! lost one.
 
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::json::Json;
@@ -18,10 +20,10 @@ use crate::damage::Damage;
 use crate::sql::row::{Cell, broken};
 use crate::sql::{Failure, Row};
 
-/// Marks a substitute, since every real job has at least one try.
+/// The value of `tries_max` that marks a placeholder. Every real job has at least one try.
 const NO_TRIES: u32 = 0;
 
-/// Reads a document of the table `tasks`.
+/// Reads a JSON column of the table `tasks`.
 pub fn document(cell: Cell<'_>, task: TaskId) -> Option<Json> {
     cell.json_or(SUBSTITUTE, Damage::of("tasks", task))
 }
@@ -37,7 +39,7 @@ pub fn tags(cell: Cell<'_>, task: TaskId) -> Result<Tags, Failure> {
         .unwrap_or_else(substitute))
 }
 
-/// Reads `task, seq, state` of a table of checkpoints.
+/// Reads the columns `task, seq, state` of a checkpoint table.
 pub fn checkpoint(row: &mut Row<'_>, table: &'static str) -> Result<Checkpoint, Failure> {
     let damage = Damage::of(table, row.take()?);
     Ok(Checkpoint {
@@ -62,8 +64,8 @@ pub fn work(cell: Cell<'_>, job: TaskId) -> Result<Work, Failure> {
         .unwrap_or_else(substitute))
 }
 
-/// Reads `tasks.queue`. A substitute gets `links`, so that the task's end and erasure still reach
-/// its relatives.
+/// Reads `tasks.queue`. A placeholder is given `links`, so that ending or erasing the task still
+/// reaches the task's relatives.
 pub fn record(
     cell: Cell<'_>,
     task: TaskId,
@@ -86,7 +88,7 @@ pub fn record(
     ))
 }
 
-/// Makes a job with a substitute due, so that the next event about it ends it.
+/// If the job contains a placeholder, marks it for cancellation, so that its next event ends it.
 pub fn mark(mut job: Job) -> Job {
     let policy = job.record().map(|record| record.terms.policy);
     let has_lost_state = job.work.policy.tries_max == NO_TRIES;
@@ -97,7 +99,8 @@ pub fn mark(mut job: Job) -> Job {
 
     let review_ms = policy.map_or(0, |policy| policy.review_ms);
     match (job.work.status(), job.task().and_then(|task| task.ended_at)) {
-        // A completed task keeps its entry only until its price is paid.
+        // A completed task stays in the queue only until its price is paid, so its state can be
+        // reconstructed.
         (TaskStatus::Completed, Some(ended_at)) if has_lost_state => {
             job.work.phase = Phase::InReview(ended_at.plus_ms(review_ms));
         }
@@ -108,6 +111,7 @@ pub fn mark(mut job: Job) -> Job {
     job
 }
 
-/// Takes the place of a damaged fold. It is what a lost chunk folds into.
+/// The placeholder for a task's saved output parts. It equals the output that a lost chunk
+/// produces.
 pub const LOST_PARTS: &str =
     r#"[{"type":"data","data":{},"id":"lost","name":"chunks_lost","seq":1}]"#;

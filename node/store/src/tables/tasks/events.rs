@@ -1,4 +1,8 @@
-//! Reads tasks' events, and keeps their callback URLs.
+//! Reads the external events that were sent to tasks, and stores the secrets of tasks' callback
+//! URLs. An event has a name and a body, and wakes a task that waits for that name.
+//!
+//! A task shares its events with its retries (see [`super::retries`]). The column `withheld_from`
+//! names the first retry that must not receive an event again.
 
 pub mod batch;
 
@@ -20,19 +24,19 @@ use crate::sql::{Failure, Row, Sql, Value, transaction, values};
 use crate::tables::json_markers::TaskMarker;
 
 const PAGE_EVENTS_MAX: usize = 100;
-/// A page ends with the event that passes this size.
+/// The event that takes a page over this size is the last one on the page.
 const PAGE_BYTES: usize = 1024 * 1024;
 const PREVIEW_BYTES: usize = 200;
 
-/// Whether a record of the task `?1` has taken the event `e`.
+/// An SQL condition: a step of the task `?1` has received the event `e`.
 const IS_TAKEN: &str = "EXISTS (SELECT 1 FROM steps s WHERE s.task = ?1 AND s.event = e.number)";
 
-/// Whether the task `?1` has the event `e`. A task still lists an event that is withheld from a
-/// later retry.
+/// An SQL condition: the event `e` is visible to the task `?1`. An event that is withheld only from
+/// a later retry is still visible.
 const IS_VISIBLE: &str =
     "body IS NOT NULL AND (withheld_from IS NULL OR e.task <> ?1 AND withheld_from > ?1)";
 
-/// Selects what [`read_event`] reads.
+/// Returns the start of a query whose rows [`read_event`] can read. `body` is an SQL expression.
 fn select(body: &str) -> String {
     format!("SELECT task, number, name, at, {IS_TAKEN}, headers, {body} FROM task_events e")
 }
@@ -45,13 +49,13 @@ fn read_event(row: &mut Row<'_>) -> Result<StoredEvent, Failure> {
         at: row.take()?,
         is_taken: row.take()?,
         headers: row.cell()?.json_or(SUBSTITUTE, damage),
-        // SQLite makes a null of any part of an empty body.
+        // SQLite returns null for a substring of an empty body, so null is read as empty.
         body: row.cell()?.bytes().to_vec(),
     })
 }
 
-/// The task under which a task's events are stored, and the number of its last one. Only an ended
-/// task can have a retry.
+/// Returns the task under which this task's events are stored, and the highest event number that
+/// belongs to this task. The events move to a retry, which only an ended task can have.
 async fn source(sql: &Sql<'_>, task: TaskId, status: TaskStatus) -> Result<(TaskId, u32), Failure> {
     if status.is_final() {
         retries::events_of(sql, task).await
@@ -66,27 +70,34 @@ async fn page(
     status: TaskStatus,
     filter: &EventFilter,
 ) -> Result<Vec<StoredEvent>, Failure> {
-    let (holder, last) = source(sql, task, status).await?;
-    let of_name = if filter.name.is_some() {
+    let (storing_task, last_number) = source(sql, task, status).await?;
+    let name_condition = if filter.name.is_some() {
         "name = ?3"
     } else {
         "?3::text IS NULL"
     };
 
-    let untaken = if filter.only_untaken {
+    let unreceived_condition = if filter.only_untaken {
         format!("NOT {IS_TAKEN}")
     } else {
         "?1::uuid IS NOT NULL".into()
     };
-    let sizes = format!(
+    // Read the sizes first, to choose a page without loading too many bodies.
+    let sizes_query = format!(
         "SELECT number, octet_length(body) + coalesce(octet_length(headers), 0) FROM task_events e
-        WHERE task = ?4 AND number > ?2 AND number <= ?5 AND {of_name} AND {IS_VISIBLE} AND {untaken}
+        WHERE task = ?4 AND number > ?2 AND number <= ?5 AND {name_condition} AND {IS_VISIBLE} AND {unreceived_condition}
         ORDER BY number LIMIT {PAGE_EVENTS_MAX}"
     );
 
-    let asked = values![task, filter.after, filter.name.as_ref(), holder, last];
+    let params = values![
+        task,
+        filter.after,
+        filter.name.as_ref(),
+        storing_task,
+        last_number
+    ];
     let sizes: Vec<(i64, usize)> = sql
-        .many(&sizes, &asked, |row| Ok((row.take()?, row.take()?)))
+        .many(&sizes_query, &params, |row| Ok((row.take()?, row.take()?)))
         .await?;
     let mut numbers = Vec::new();
     let mut bytes = 0;
@@ -102,37 +113,43 @@ async fn page(
         return Ok(Vec::new());
     }
 
-    let list = format!(
+    let query = format!(
         "{} WHERE task = ?3 AND number = ANY(?2) ORDER BY number",
         select("body")
     );
     sql.many(
-        &list,
-        &[task.into(), Value::Ints(numbers), holder.into()],
+        &query,
+        &[task.into(), Value::Ints(numbers), storing_task.into()],
         read_event,
     )
     .await
 }
 
+/// Returns a task's newest events in chronological order, with their bodies truncated.
 async fn previews(
     sql: &Sql<'_>,
     task: TaskId,
     status: TaskStatus,
     limit: usize,
 ) -> Result<Vec<StoredEvent>, Failure> {
-    let (holder, last) = source(sql, task, status).await?;
+    let (storing_task, last_number) = source(sql, task, status).await?;
     let select = select(&format!("substr(body, 1, {PREVIEW_BYTES})"));
-    let list = format!(
+    let query = format!(
         "{select} WHERE task = ?3 AND number <= ?4 AND {IS_VISIBLE} ORDER BY number DESC LIMIT ?2"
     );
     let mut events = sql
-        .many(&list, &values![task, limit, holder, last], read_event)
+        .many(
+            &query,
+            &values![task, limit, storing_task, last_number],
+            read_event,
+        )
         .await?;
     events.reverse();
     Ok(events)
 }
 
-/// Oldest first, so that a retry which is made between two pages is on a later one.
+/// Builds the query for the tasks that receive an event which is addressed by tags. Tasks are
+/// listed oldest first, so a retry that is created between two pages appears on a later page.
 fn recipients_query(
     recipients: Recipients,
     after: [u8; 16],
@@ -143,10 +160,10 @@ fn recipients_query(
         owner,
         tags,
     } = recipients;
-    let mut asked: Vec<Value<'static>> = vec![after.into(), limit.into()];
+    let mut params: Vec<Value<'static>> = vec![after.into(), limit.into()];
     let mut bind = |value: Value<'static>| {
-        asked.push(value);
-        format!("?{}", asked.len())
+        params.push(value);
+        format!("?{}", params.len())
     };
 
     let mut conditions = selection::conditions(
@@ -181,7 +198,7 @@ fn recipients_query(
             AND NOT EXISTS (SELECT 1 FROM retried_tasks r WHERE r.task = tasks.id) AND {} ORDER BY id LIMIT ?2",
         conditions.join(" AND ")
     );
-    (query, asked)
+    (query, params)
 }
 
 /// Reads a row of [`recipients_query`]. A cancelled task receives events only if the failure of an
@@ -198,11 +215,13 @@ fn read_recipient(
     Ok(Some((TaskId::from_bytes(id), owner)))
 }
 
+/// Returns the secret of the task's callback URL with this name. If there is none yet, stores and
+/// returns `new_secret`.
 async fn callback_secret(
     sql: &Sql<'_>,
     task: TaskId,
     name: &str,
-    new: &Secret,
+    new_secret: &Secret,
     count_max: usize,
 ) -> Result<String, Failure> {
     let lock = "SELECT 1 FROM tasks WHERE id = ?1 AND ended_at IS NULL FOR NO KEY UPDATE";
@@ -210,41 +229,41 @@ async fn callback_secret(
         return Err(StoreError::NotFound.into());
     }
 
-    let known = "SELECT secret FROM callbacks WHERE task = ?1 AND name = ?2";
-    let known: Option<String> = sql
-        .optional(known, &values![task, name], |row| row.take())
+    let query = "SELECT secret FROM callbacks WHERE task = ?1 AND name = ?2";
+    let stored_secret: Option<String> = sql
+        .optional(query, &values![task, name], |row| row.take())
         .await?;
-    if let Some(secret) = known {
+    if let Some(secret) = stored_secret {
         return Ok(secret);
     }
 
-    if sql
-        .count(
-            "SELECT count(*) FROM callbacks WHERE task = ?1",
-            &values![task],
-        )
-        .await?
-        >= count_max as u64
-    {
+    let count_query = "SELECT count(*) FROM callbacks WHERE task = ?1";
+    if sql.count(count_query, &values![task]).await? >= count_max as u64 {
         return Err(StoreError::LimitReached.into());
     }
 
     let insert = "INSERT INTO callbacks (id, task, name, secret) VALUES (?1, ?2, ?3, ?4)";
     sql.execute(
         insert,
-        &values![hash_of(new.reveal()), task, name, new.reveal()],
+        &values![
+            hash_of(new_secret.reveal()),
+            task,
+            name,
+            new_secret.reveal()
+        ],
     )
     .await?;
-    Ok(new.reveal().to_owned())
+    Ok(new_secret.reveal().to_owned())
 }
 
-/// A task's next provider must not read what has come for the one before, nor that one keep a way
-/// into the task.
+/// Deletes a reassigned task's callback URLs and the content of the requests that they received.
+/// The new provider must not read those requests, and the former provider must not be able to send
+/// more.
 pub async fn drop_callbacks(sql: &Sql<'_>, task: TaskId) -> Result<(), Failure> {
     sql.execute("DELETE FROM callbacks WHERE task = ?1", &values![task])
         .await?;
-    let blank = "UPDATE task_events SET key = NULL, headers = NULL, body = NULL WHERE task = ?1 AND headers IS NOT NULL";
-    sql.execute(blank, &values![task]).await.map(drop)
+    let clear_content = "UPDATE task_events SET key = NULL, headers = NULL, body = NULL WHERE task = ?1 AND headers IS NOT NULL";
+    sql.execute(clear_content, &values![task]).await.map(drop)
 }
 
 #[async_trait]

@@ -1,4 +1,5 @@
-//! Hirings, which are stored together with their tasks.
+//! Stores hirings. A hiring records a request to hire an agent at its listed price, and points to
+//! the task that does the work. Both are stored in one transaction.
 
 use std::sync::Arc;
 
@@ -15,7 +16,7 @@ use crate::sql::pages::marks;
 use crate::sql::{Failure, Row, Sql, values};
 use crate::tables::lists::{self, listed};
 
-/// Triggers copy a hiring's `status` from its task.
+/// The columns of a hiring. Database triggers copy `status` from the hiring's task.
 pub const HIRING_COLUMNS: &str =
     "id, user_id, client, agent, agent_did, task, created_at, updated_at, status";
 
@@ -80,7 +81,7 @@ pub async fn hiring(sql: &Sql<'_>, id: HiringId) -> Result<Hiring, Failure> {
     .await
 }
 
-/// Hirings, newest first.
+/// Lists hirings, newest first.
 pub async fn hirings(
     sql: &Sql<'_>,
     filter: &HiringFilter,
@@ -121,8 +122,9 @@ pub async fn retry_hiring(sql: &Sql<'_>, id: HiringId, task: &Task) -> Result<Hi
     )
     .await?;
 
-    let hire = "UPDATE hirings SET task = ?1, updated_at = greatest(?2, updated_at) WHERE id = ?3";
-    sql.execute(hire, &values![task.id, task.created_at, id])
+    let update =
+        "UPDATE hirings SET task = ?1, updated_at = greatest(?2, updated_at) WHERE id = ?3";
+    sql.execute(update, &values![task.id, task.created_at, id])
         .await?;
     hiring(sql, id).await
 }

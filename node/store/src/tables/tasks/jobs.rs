@@ -1,5 +1,8 @@
-//! Stores what the life cycle has decided. Every creation of a task and every change of its status
-//! is written by [`save`], together with its timeline, queue entry, counts, money and webhooks.
+//! Stores the changes that the task state machine has made to jobs. A job is a task, or a queued
+//! realtime message, together with its queue state.
+//!
+//! Every new task and every change of a task's status is written by [`save`]. It also writes the
+//! task's timeline, queue entry, counters, payments and webhooks.
 
 mod endings;
 pub mod entries;
@@ -26,39 +29,49 @@ use muster_protocol::webhooks::WebhookEvent;
 use super::{cleanups, columns, events, reads, retries, rules_version, steps};
 use crate::logs::journals;
 use crate::sql::{Dialect, Failure, Sql, Writes, values};
-use crate::tables::outcomes::KnownOutcomes;
-use crate::tables::{ledger, outcomes, webhooks};
+use crate::tables::agents::outcomes;
+use crate::tables::agents::outcomes::KnownOutcomes;
+use crate::tables::money::ledger;
+use crate::tables::webhooks;
 
-/// What queued jobs are written with.
+/// Additional data that a queue transaction saves together with its jobs.
 #[derive(Default)]
 pub struct QueueChanges<'a> {
-    /// The positions of the jobs that have begun to wait.
+    /// The queue positions of the newly queued jobs.
     pub positions: HashMap<TaskId, i64>,
+    /// This node's sign of life, which keeps the claims of its connected workers valid.
     pub heartbeat: Option<&'a Heartbeat>,
-    /// Without these, the write takes a round trip of its own.
+    /// If this is `None`, the write has to wait for a query's result, which costs an extra round
+    /// trip.
     pub assumptions: Option<Assumptions>,
     pub outcomes: KnownOutcomes,
 }
 
-/// What a batch was decided by. Its transaction fails with `Conflict` if that has changed.
+/// The cached facts on which a batch (a queue transaction) based its decisions. The transaction
+/// fails with `Conflict` if they are out of date.
 #[derive(Clone, Copy)]
 pub struct Assumptions {
     pub rules_version: i64,
-    /// Only `false` is checked.
+    /// Only `false` is verified, because wrongly assuming that webhooks exist is harmless.
     pub has_webhooks: bool,
 }
 
-/// Writes jobs that are new or locked. Locks agents, then budgets for prices, then accounts.
+/// Writes jobs that are new or that the caller has locked. Locks agents, then payment budgets, and
+/// then ledger accounts.
 pub async fn save(
     sql: &Sql<'_>,
     jobs: &mut [Job],
     queue: &QueueChanges<'_>,
     now: Timestamp,
 ) -> Result<(), Failure> {
-    let may_be_attached =
-        changed_tasks(jobs).filter(|(job, _)| job.has_just_ended() && job.last_seq.is_none());
-    let may_be_attached = may_be_attached.map(|(job, _)| job.id).collect();
-    Box::pin(journals::detach(sql, may_be_attached)).await?;
+    // The stream of an ended task may still have chunks in a journal (a buffer that many streams
+    // share). It must be detached from the journal before it is closed.
+    let maybe_in_journal = changed_tasks(jobs)
+        .filter(|(job, _)| job.has_just_ended() && job.last_seq.is_none())
+        .map(|(job, _)| job.id)
+        .collect();
+    Box::pin(journals::detach(sql, maybe_in_journal)).await?;
+
     let has_webhooks = Box::pin(write_rows(sql, jobs, queue, now)).await?;
     Box::pin(write_rare_rows(sql, jobs, now)).await?;
     Box::pin(strikes::count(sql, &history::strikes(jobs), now)).await?;
@@ -76,7 +89,7 @@ fn changed_tasks(jobs: &[Job]) -> impl Iterator<Item = (&Job, &Task)> {
         .filter_map(|job| Some((job, job.task()?)))
 }
 
-/// Writes what most tasks need, in one statement. Returns whether any webhook may exist.
+/// Writes the rows that most tasks need, in one statement. Returns whether any webhook may exist.
 async fn write_rows(
     sql: &Sql<'_>,
     jobs: &[Job],
@@ -89,6 +102,8 @@ async fn write_rows(
     write_timelines(jobs, &mut writes);
     endings::write(jobs, now, &mut writes);
     entries::write(jobs, &queue.positions, now, &mut writes);
+
+    // The table `holders` has a row for each server process whose connected workers hold claims.
     writes.add(
         "INSERT INTO holders (id, node, seen_at) VALUES (?1, ?2, ?3) ON CONFLICT (id) DO UPDATE SET seen_at = excluded.seen_at",
         queue.heartbeat.map(|beat| Vec::from(values![beat.holder, beat.node.as_str(), now])),
@@ -99,8 +114,8 @@ async fn write_rows(
         has_webhooks,
     }) = queue.assumptions
     else {
-        // Reading the version waits for a change of the rules, which may be counting the ended task
-        // as open.
+        // Reading the version waits for any concurrent change of the rules, which might otherwise
+        // count the ended task as open.
         let version = if jobs.iter().any(Job::has_just_ended) {
             rules_version::VERSION
         } else {
@@ -115,13 +130,16 @@ async fn write_rows(
     };
 
     let mut condition = format!("{} = ?1", rules_version::VERSION);
-    condition.extend((!has_webhooks).then(|| format!(" AND NOT EXISTS ({})", webhooks::ANY)));
+    if !has_webhooks {
+        condition.push_str(&format!(" AND NOT EXISTS ({})", webhooks::ANY));
+    }
     writes
         .run_if(sql, Some((&condition, rules_version)))
         .await?;
     Ok(has_webhooks)
 }
 
+/// Returns whether the job's only changes are charges by its provider and step records.
 fn has_only_charged(job: &Job) -> bool {
     !job.charges.is_empty()
         && job
@@ -131,17 +149,19 @@ fn has_only_charged(job: &Job) -> bool {
 }
 
 fn write_tasks<'a>(dialect: Dialect, jobs: &'a [Job], writes: &mut Writes<'a>) {
-    // A batch can lock a stream before its task only if the stream's row is there.
+    // A batch must lock a stream before its task, which is possible only if the stream's row
+    // exists. On PostgreSQL, every queued task therefore gets that row at once.
     let has_stream =
         |job: &Job| job.last_seq.is_some() || dialect == Dialect::Postgres && !job.is_direct();
-    let new = || changed_tasks(jobs).filter(|(job, _)| job.as_created.is_some());
-    let stored = || changed_tasks(jobs).filter(|(job, _)| job.as_created.is_none());
+    let new_tasks = || changed_tasks(jobs).filter(|(job, _)| job.as_created.is_some());
+    let existing_tasks = || changed_tasks(jobs).filter(|(job, _)| job.as_created.is_none());
     writes.add(
         &columns::INSERT,
-        new().map(|(job, task)| columns::inserted(task, has_stream(job))),
+        new_tasks().map(|(job, task)| columns::inserted(task, has_stream(job))),
     );
 
-    let (charged, others): (Vec<_>, Vec<_>) = stored().partition(|(job, _)| has_only_charged(job));
+    let (charged, others): (Vec<_>, Vec<_>) =
+        existing_tasks().partition(|(job, _)| has_only_charged(job));
     writes.add(
         &columns::UPDATE,
         others
@@ -153,31 +173,33 @@ fn write_tasks<'a>(dialect: Dialect, jobs: &'a [Job], writes: &mut Writes<'a>) {
         columns::UPDATE_CHARGED,
         charged.iter().map(|(_, task)| columns::charged(task)),
     );
-    let tags = new().flat_map(|(_, task)| {
+
+    // `task_tags` indexes tasks by their own tags, and by tags that the server derives.
+    let tags = new_tasks().flat_map(|(_, task)| {
         task.tags
             .iter()
             .map(|(name, value)| (tag_id(name, value), task.id))
     });
-
-    let chains =
-        new().filter_map(|(job, _)| Some((job.record()?.post_chain.as_ref()?.tag_id(), job.id)));
-    let errors = jobs
+    let chain_tags = new_tasks()
+        .filter_map(|(job, _)| Some((job.record()?.post_chain.as_ref()?.tag_id(), job.id)));
+    let task_errors = jobs
         .iter()
         .filter(|job| job.has_just_ended())
         .filter_map(|job| job.task()?.error.as_ref().zip(Some(job.id)));
-    let errors = errors
+    let error_tags = task_errors
         .flat_map(|(error, task)| error_tag_ids(error).into_iter().map(move |tag| (tag, task)));
     writes.add(
         "INSERT INTO task_tags (tag, task) VALUES (?1, ?2) ON CONFLICT DO NOTHING",
-        tags.chain(chains)
-            .chain(errors)
+        tags.chain(chain_tags)
+            .chain(error_tags)
             .map(|(tag, task)| Vec::from(values![tag, task])),
     );
 
-    // Every claim of a stream draws a higher epoch, and so fences off the node that created it.
+    // The epoch is a fencing token. A node that later takes over the stream gets a higher epoch, so
+    // the store then rejects writes from the node that created the stream.
     writes.add(
         "INSERT INTO streams (task, epoch, first_seq, last_seq, producer_node) VALUES (?1, ?2, 1, 0, ?3)",
-        new().filter(|(job, _)| has_stream(job)).map(|(job, _)| {
+        new_tasks().filter(|(job, _)| has_stream(job)).map(|(job, _)| {
             let owner = job.stream_owner.as_deref();
             Vec::from(values![job.id, owner.map_or(0, |_| CREATED_EPOCH), owner])
         }),
@@ -185,27 +207,28 @@ fn write_tasks<'a>(dialect: Dialect, jobs: &'a [Job], writes: &mut Writes<'a>) {
 
     writes.add(
         "UPDATE streams SET closed = true WHERE task IN (?1)",
-        stored()
+        existing_tasks()
             .filter(|(job, _)| job.has_just_ended())
             .map(|(job, _)| Vec::from(values![job.id])),
     );
 }
 
-/// A claim has no message, so that column holds its worker's name.
+/// Adds the jobs' timeline entries. The entry for a claim has no message, so the column `message`
+/// stores the worker's name instead.
 fn write_timelines<'a>(jobs: &'a [Job], writes: &mut Writes<'a>) {
-    let mut first = Vec::new();
-    let mut later = Vec::new();
+    let mut new_task_rows = Vec::new();
+    let mut existing_task_rows = Vec::new();
     for job in jobs {
         let rows = if job.as_created.is_some() {
-            &mut first
+            &mut new_task_rows
         } else {
-            &mut later
+            &mut existing_task_rows
         };
 
-        for (nth, event) in (1_u32..).zip(history::timeline(job)) {
+        for (entry_number, event) in (1_u32..).zip(history::timeline(job)) {
             rows.push(Vec::from(values![
                 job.id,
-                nth,
+                entry_number,
                 event.at,
                 event.name,
                 event.agent,
@@ -215,19 +238,22 @@ fn write_timelines<'a>(jobs: &'a [Job], writes: &mut Writes<'a>) {
         }
     }
 
-    writes.add("INSERT INTO timeline (task, entry, at, event, agent, reason, message) VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7)", first);
-    writes.add(EXTEND_TIMELINE, later);
+    writes.add("INSERT INTO timeline (task, entry, at, event, agent, reason, message) VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7)", new_task_rows);
+    writes.add(EXTEND_TIMELINE, existing_task_rows);
 }
 
-/// `?2` numbers the entries that one statement adds to a task, from 1.
+/// Appends an entry to an existing timeline. `?2` numbers the entries that one statement adds to a
+/// task, starting at 1.
 pub const EXTEND_TIMELINE: &str = "INSERT INTO timeline (task, entry, at, event, agent, reason, message)
     VALUES (?1, (SELECT coalesce(max(entry), 0) FROM timeline WHERE task = ?1) + ?2, ?3, ?4, ?5, ?6, ?7)";
 
+/// Writes the rows that only a few tasks need: for retries, hirings, reassignments, dead letters
+/// and restarted output.
 async fn write_rare_rows(sql: &Sql<'_>, jobs: &[Job], now: Timestamp) -> Result<(), Failure> {
-    let mut hirings = Vec::new();
-    let mut retried = Vec::new();
-    let mut dead = Vec::new();
-    let mut restarted = Vec::new();
+    let mut hiring_updates = Vec::new();
+    let mut retried_dead_letters = Vec::new();
+    let mut new_dead_letters = Vec::new();
+    let mut restarted_outputs = Vec::new();
     for (job, task) in changed_tasks(jobs) {
         if job.as_created.is_some() {
             let retry_of = job.record().and_then(|record| record.retry_of);
@@ -238,69 +264,72 @@ async fn write_rare_rows(sql: &Sql<'_>, jobs: &[Job], now: Timestamp) -> Result<
                 }
             }
 
-            if let Some(old) = retry_of {
-                Box::pin(retries::add(sql, old, job.id)).await?;
+            if let Some(retried_task) = retry_of {
+                Box::pin(retries::add(sql, retried_task, job.id)).await?;
             }
-            retried.extend(retry_of.map(|old| Vec::from(values![task.client, old])));
+            retried_dead_letters
+                .extend(retry_of.map(|retried_task| Vec::from(values![task.client, retried_task])));
         } else {
-            hirings.extend(
+            hiring_updates.extend(
                 task.hiring
                     .map(|hiring| Vec::from(values![hiring, task.provider, now])),
             );
         }
 
         let keeps_steps = job.record().is_some_and(|record| record.recorded.is_some());
-        if !keeps_steps
-            && job
-                .effects
-                .iter()
-                .any(|effect| matches!(effect, Effect::Reassigned { .. }))
-        {
+        let is_reassigned = job
+            .effects
+            .iter()
+            .any(|effect| matches!(effect, Effect::Reassigned { .. }));
+        if is_reassigned && !keeps_steps {
             Box::pin(events::drop_callbacks(sql, job.id)).await?;
         }
 
         if job.effects.contains(&Effect::DeadLetter) {
-            dead.push(Vec::from(values![task.client, task.id]));
+            new_dead_letters.push(Vec::from(values![task.client, task.id]));
         }
         if job.effects.contains(&Effect::OutputRestarted) {
-            restarted.push(Vec::from(values![task.id]));
+            restarted_outputs.push(Vec::from(values![task.id]));
         }
     }
+
     let update_hiring =
         "UPDATE hirings SET agent = ?2, agent_did = (SELECT did FROM agents WHERE agents.id = ?2),
         updated_at = greatest(?3, updated_at) WHERE id = ?1";
-    sql.defer_each(update_hiring, &hirings).await?;
+    sql.defer_each(update_hiring, &hiring_updates).await?;
     sql.defer_each(
         "DELETE FROM dead_letters WHERE client = ?1 AND task = ?2",
-        &retried,
+        &retried_dead_letters,
     )
     .await?;
 
     sql.defer_each(
         "INSERT INTO dead_letters (client, task) VALUES (?1, ?2)",
-        &dead,
+        &new_dead_letters,
     )
     .await?;
+
+    // Direction 1 is the output of a task channel.
     sql.defer_each(
         "DELETE FROM task_channel_chunks WHERE task = ?1 AND direction = 1",
-        &restarted,
+        &restarted_outputs,
     )
     .await?;
     sql.defer_each(
         "DELETE FROM task_channel_streams WHERE task = ?1 AND direction = 1",
-        &restarted,
+        &restarted_outputs,
     )
     .await?;
     Ok(())
 }
 
 async fn move_money(sql: &Sql<'_>, jobs: &[Job]) -> Result<(), Failure> {
-    let holds: Vec<_> = jobs
+    let escrow_entries: Vec<_> = jobs
         .iter()
         .filter_map(|job| job.as_created.as_deref())
         .flat_map(Task::entries_at_creation)
         .collect();
-    let entries: Vec<_> = holds
+    let entries: Vec<_> = escrow_entries
         .iter()
         .chain(
             jobs.iter()

@@ -1,15 +1,17 @@
-//! The tables of tasks. `columns` maps a task to its row, and `jobs` writes what the lifecycle has
-//! decided.
+//! The SQL for tasks and for the data that belongs to them, such as steps, events and retries.
 //!
-//! `reads` loads tasks. The filters of task lists are in `selection` and in `tables::lists`.
+//! [`columns`] maps a task to its row, and [`reads`] loads tasks. [`jobs`] stores the changes that
+//! the task state machine has made. The filters of task lists are in [`selection`] and [`lists`].
 
 pub(crate) mod channels;
+pub(crate) mod chunk_deletion;
 pub(crate) mod cleanups;
 pub(crate) mod columns;
 pub(crate) mod damaged;
 pub(crate) mod events;
 pub(crate) mod hirings;
 pub(crate) mod jobs;
+pub(crate) mod lists;
 pub(crate) mod news;
 pub(crate) mod notes;
 pub(crate) mod reads;
@@ -18,6 +20,7 @@ pub(crate) mod rules_version;
 pub(crate) mod selection;
 pub(crate) mod stalls;
 pub(crate) mod steps;
+pub(crate) mod stream_output;
 pub mod waits;
 pub(crate) mod writes;
 
@@ -48,7 +51,8 @@ impl TaskStore for SqlStore {
 
     async fn task(&self, id: TaskId) -> StoreResult<Task> {
         if let Database::Postgres(_) = self.database {
-            // A large input would delay the reads that share the connection.
+            // Small reads share one connection, where a large input would delay the others. A task
+            // with a large input is therefore read again below.
             let task = self
                 .read_shared(transaction!(|sql| reads::brief(sql, id).await))
                 .await?;
@@ -75,12 +79,12 @@ impl TaskStore for SqlStore {
 
     async fn tasks(&self, filter: TaskFilter, page: PageRequest) -> StoreResult<Page<Task>> {
         let has_indexes = self.has_filter_indexes();
-        let is_quick = super::lists::tasks::is_of_open_work(&filter);
-        let run = transaction!(|sql| reads::tasks(sql, &filter, &page, has_indexes).await);
-        if is_quick {
-            self.read(run).await
+        let is_quick_query = lists::is_of_open_work(&filter);
+        let read_page = transaction!(|sql| reads::tasks(sql, &filter, &page, has_indexes).await);
+        if is_quick_query {
+            self.read(read_page).await
         } else {
-            self.read_list(run).await
+            self.read_list(read_page).await
         }
     }
 

@@ -1,5 +1,8 @@
-//! Catch-up on missed task events: each agent's or user's read position, and the changes since.
-//! Every query uses an index, so the length of the history does not matter.
+//! Finds the task changes that an agent or user missed while it was disconnected. Every query uses
+//! an index, so the length of the history does not matter.
+//!
+//! The table `heard` stores a cursor for each reader (an agent or user) and node. The cursor says
+//! which notifications the node has delivered to that reader.
 
 use async_trait::async_trait;
 use muster_actors::ports::store::{NewsStore, StoreResult};
@@ -11,7 +14,8 @@ use muster_protocol::tasks::news::{Change, Notice, NoticeCursor, TaskNews};
 use crate::SqlStore;
 use crate::sql::{Failure, Row, Sql, Value, transaction, values};
 
-/// Retention of the read positions that other nodes recorded; this node has picked them up by then.
+/// How long to keep the cursors that other nodes stored. By then, this node has merged them into
+/// its own cursor.
 const OTHERS_KEPT_MS: i64 = 86_400_000;
 
 fn id_of(reader: Owner) -> [u8; 16] {
@@ -21,39 +25,62 @@ fn id_of(reader: Owner) -> [u8; 16] {
     }
 }
 
-/// A reader's catch-up query. Parameters: the reader, its read position, the limit per kind and,
-/// for a user, the lowest task id created after that position.
+/// Builds the query for a reader's missed changes. The parameters are the reader, the start time,
+/// the limit for each kind of change and, for a user, the lowest task id after the start time.
 fn query(reader: Owner) -> String {
-    let part = |task: &str, (which, at): (u8, &str), (by, given_at): (&str, &str), rest: &str| {
+    // `kind` is 0 for a new task, 1 for an ended task and 2 for a task that was reassigned away
+    // from the reader.
+    let part = |task: &str,
+                (kind, at): (u8, &str),
+                (ended_by, given_at): (&str, &str),
+                source: &str| {
         format!(
-            "SELECT * FROM (SELECT {task}, {which}::bigint, {at}, {by}, {given_at} FROM {rest} LIMIT ?3) AS part"
+            "SELECT * FROM (SELECT {task}, {kind}::bigint, {at}, {ended_by}, {given_at} FROM {source} LIMIT ?3) AS part"
         )
     };
-    let nobody = "NULL::uuid";
-    let always = "NULL::bigint";
-    let last_by = "(SELECT agent FROM timeline WHERE task = tasks.id ORDER BY entry DESC LIMIT 1)";
+    let no_agent = "NULL::uuid";
+    let no_time = "NULL::bigint";
+    let last_agent =
+        "(SELECT agent FROM timeline WHERE task = tasks.id ORDER BY entry DESC LIMIT 1)";
 
     // A cancellation is reported only to a provider that started the task or was notified of it.
     let known_since = "CASE WHEN EXISTS (SELECT 1 FROM timeline WHERE task = tasks.id AND event = 'task_started') THEN NULL ELSE
         (SELECT max(at) FROM timeline WHERE task = tasks.id AND event IN ('task_created', 'task_reassigned')) END";
-    let waiting =
+
+    let pending_for_provider =
         "tasks WHERE provider = ?1 AND status = 'pending' AND updated_at > ?2 ORDER BY id DESC";
-    let own_ended = "tasks WHERE client = ?1 AND ended_at > ?2 ORDER BY ended_at DESC";
-    let withdrawn = "tasks WHERE provider = ?1 AND client <> ?1 AND status = 'cancelled' AND ended_at > ?2 ORDER BY ended_at DESC";
-    let taken = "taken_tasks WHERE provider = ?1 AND at > ?2 ORDER BY at DESC";
-    let made = "tasks WHERE client_owner = ?1 AND id >= ?4 ORDER BY id DESC";
-    let all_ended = "tasks WHERE client_owner = ?1 AND ended_at > ?2 ORDER BY ended_at DESC";
+    let ended_for_client = "tasks WHERE client = ?1 AND ended_at > ?2 ORDER BY ended_at DESC";
+    let cancelled_for_provider = "tasks WHERE provider = ?1 AND client <> ?1 AND status = 'cancelled' AND ended_at > ?2 ORDER BY ended_at DESC";
+    let reassigned_away = "taken_tasks WHERE provider = ?1 AND at > ?2 ORDER BY at DESC";
+    let created_for_user = "tasks WHERE client_owner = ?1 AND id >= ?4 ORDER BY id DESC";
+    let ended_for_user = "tasks WHERE client_owner = ?1 AND ended_at > ?2 ORDER BY ended_at DESC";
+
     let ended = (1, "ended_at");
     let parts = match reader {
         Owner::Agent(_) => vec![
-            part("id", (0, "updated_at"), (nobody, always), waiting),
-            part("id", ended, (last_by, always), own_ended),
-            part("id", ended, (last_by, known_since), withdrawn),
-            part("task", (2, "at"), (nobody, "given_at"), taken),
+            part(
+                "id",
+                (0, "updated_at"),
+                (no_agent, no_time),
+                pending_for_provider,
+            ),
+            part("id", ended, (last_agent, no_time), ended_for_client),
+            part(
+                "id",
+                ended,
+                (last_agent, known_since),
+                cancelled_for_provider,
+            ),
+            part("task", (2, "at"), (no_agent, "given_at"), reassigned_away),
         ],
         Owner::User(_) => vec![
-            part("id", (0, "created_at"), (nobody, always), made),
-            part("id", ended, (last_by, always), all_ended),
+            part(
+                "id",
+                (0, "created_at"),
+                (no_agent, no_time),
+                created_for_user,
+            ),
+            part("id", ended, (last_agent, no_time), ended_for_user),
         ],
     };
     parts.join(" UNION ALL ")
@@ -61,11 +88,11 @@ fn query(reader: Owner) -> String {
 
 fn read_news(row: &mut Row<'_>) -> Result<TaskNews, Failure> {
     let task = row.take()?;
-    let which = row.take()?;
+    let kind = row.take()?;
     let at = row.take::<Timestamp>()?;
     let notice = Notice {
         task,
-        change: Change::from_parts(which, at.unix_ms()),
+        change: Change::from_parts(kind, at.unix_ms()),
     };
 
     Ok(TaskNews {
@@ -76,65 +103,74 @@ fn read_news(row: &mut Row<'_>) -> Result<TaskNews, Failure> {
     })
 }
 
-/// A reader's position, and the changes to its tasks since.
+/// Returns a reader's cursor, merged from all nodes, and the changes to its tasks after that
+/// cursor. Without a cursor, the changes start at `default_start`. They never start before
+/// `oldest`.
 pub async fn news(
     sql: &Sql<'_>,
     reader: Owner,
-    until: Timestamp,
+    default_start: Timestamp,
     oldest: Timestamp,
     limit: usize,
 ) -> Result<(Option<NoticeCursor>, Vec<TaskNews>), Failure> {
-    let who = Value::from(id_of(reader));
+    let reader_key = Value::from(id_of(reader));
     let read = |row: &mut Row<'_>| Ok(NoticeCursor::from_parts(row.take()?, row.take()?));
-    let of_nodes = sql.many(
+    let node_cursors = sql.many(
         "SELECT until, notices FROM heard WHERE reader = ?1",
-        std::slice::from_ref(&who),
+        std::slice::from_ref(&reader_key),
         read,
     );
-    let heard = of_nodes.await?.into_iter().reduce(NoticeCursor::and);
-    let until = heard
+    let cursor = node_cursors.await?.into_iter().reduce(NoticeCursor::and);
+
+    let start = cursor
         .as_ref()
-        .map_or(until, NoticeCursor::all_until)
+        .map_or(default_start, NoticeCursor::all_until)
         .max(oldest);
-    let mut values = vec![who, until.into(), limit.into()];
+
+    let mut values = vec![reader_key, start.into(), limit.into()];
     if matches!(reader, Owner::User(_)) {
-        // The lowest possible id of a task created after `until`.
-        values.push(TaskId::new(until.plus_ms(1), [0; 10]).into());
+        // The lowest possible id of a task created after `start`.
+        values.push(TaskId::new(start.plus_ms(1), [0; 10]).into());
     }
-    Ok((heard, sql.many(&query(reader), &values, read_news).await?))
+    Ok((cursor, sql.many(&query(reader), &values, read_news).await?))
 }
 
-/// Records the positions that readers have reached on a node.
-pub async fn note(sql: &Sql<'_>, node: &str, all: &[(Owner, NoticeCursor)]) -> Result<(), Failure> {
-    let mut all: Vec<&(Owner, NoticeCursor)> = all.iter().collect();
-    // All nodes lock in this order.
-    all.sort_by_key(|(reader, _)| id_of(*reader));
-    let row = |(reader, heard): &&(Owner, NoticeCursor)| {
+/// Stores the cursors that readers have reached on a node.
+pub async fn note(
+    sql: &Sql<'_>,
+    node: &str,
+    cursors: &[(Owner, NoticeCursor)],
+) -> Result<(), Failure> {
+    let mut cursors: Vec<&(Owner, NoticeCursor)> = cursors.iter().collect();
+    // To avoid deadlocks, all nodes lock the rows in this order.
+    cursors.sort_by_key(|(reader, _)| id_of(*reader));
+    let row = |(reader, cursor): &&(Owner, NoticeCursor)| {
         Vec::from(values![
             id_of(*reader),
             node.to_owned(),
-            heard.all_until(),
-            heard.notices_to_bytes()
+            cursor.all_until(),
+            cursor.notices_to_bytes()
         ])
     };
 
-    let rows: Vec<_> = all.iter().map(row).collect();
+    let rows: Vec<_> = cursors.iter().map(row).collect();
     let insert = "INSERT INTO heard (reader, node, until, notices) VALUES (?1, ?2, ?3, ?4)
         ON CONFLICT (reader, node) DO UPDATE SET until = excluded.until, notices = excluded.notices";
     sql.each(insert, &rows).await?;
-    let others: Vec<_> = all
+
+    let expiry_rows: Vec<_> = cursors
         .iter()
-        .map(|(reader, heard)| {
+        .map(|(reader, cursor)| {
             Vec::from(values![
                 id_of(*reader),
-                heard.all_until().plus_ms(-OTHERS_KEPT_MS)
+                cursor.all_until().plus_ms(-OTHERS_KEPT_MS)
             ])
         })
         .collect();
 
     sql.each(
         "DELETE FROM heard WHERE reader = ?1 AND until < ?2",
-        &others,
+        &expiry_rows,
     )
     .await?;
     Ok(())

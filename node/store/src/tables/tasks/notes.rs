@@ -1,4 +1,5 @@
-//! The messages between the parties of a task.
+//! Stores the messages that a task's client and provider send each other about the task. The table
+//! is named `notes`.
 
 use muster_actors::ports::store::StoreError;
 use muster_protocol::base::ids::{HiringId, TaskId};
@@ -22,72 +23,71 @@ fn read_note(row: &mut Row<'_>) -> Result<Note, Failure> {
 pub async fn add_note(
     sql: &Sql<'_>,
     task: TaskId,
-    note: &Note,
-    notes_max: usize,
+    message: &Note,
+    messages_max: usize,
 ) -> Result<(), Failure> {
-    // Locked, so that concurrent inserts cannot exceed the limit.
-    if !sql
-        .exists(
-            "SELECT 1 FROM tasks WHERE id = ?1 FOR NO KEY UPDATE",
-            &values![task],
-        )
-        .await?
-    {
+    // The task is locked, so that concurrent inserts cannot exceed the limit.
+    let lock = "SELECT 1 FROM tasks WHERE id = ?1 FOR NO KEY UPDATE";
+    if !sql.exists(lock, &values![task]).await? {
         return Err(StoreError::NotFound.into());
     }
 
-    if sql
-        .count("SELECT count(*) FROM notes WHERE task = ?1", &values![task])
-        .await?
-        >= notes_max as u64
-    {
+    let count_query = "SELECT count(*) FROM notes WHERE task = ?1";
+    if sql.count(count_query, &values![task]).await? >= messages_max as u64 {
         return Err(StoreError::LimitReached.into());
     }
 
-    insert_note(sql, task, note).await
+    insert_note(sql, task, message).await
 }
 
-pub async fn insert_note(sql: &Sql<'_>, task: TaskId, note: &Note) -> Result<(), Failure> {
+pub async fn insert_note(sql: &Sql<'_>, task: TaskId, message: &Note) -> Result<(), Failure> {
     let columns = format!("{NOTE_COLUMNS}, task");
     let insert = format!("INSERT INTO notes ({columns}) VALUES ({})", marks(&columns));
-    let agent = note.from_agent_id;
-    let user = note.from_user_id;
+    let agent = message.from_agent_id;
+    let user = message.from_user_id;
     sql.execute(
         &insert,
-        &values![note.id, agent, user, &note.content, note.inserted_at, task],
+        &values![
+            message.id,
+            agent,
+            user,
+            &message.content,
+            message.inserted_at,
+            task
+        ],
     )
     .await?;
     Ok(())
 }
 
 pub async fn notes(sql: &Sql<'_>, task: TaskId) -> Result<Vec<Note>, Failure> {
-    let list = format!("SELECT {NOTE_COLUMNS} FROM notes WHERE task = ?1 ORDER BY id");
-    sql.many(&list, &values![task], read_note).await
+    let query = format!("SELECT {NOTE_COLUMNS} FROM notes WHERE task = ?1 ORDER BY id");
+    sql.many(&query, &values![task], read_note).await
 }
 
-/// The notes of a task and of the tasks that it continues, oldest first.
+/// Returns the messages of a task and of the earlier tasks that it continues, oldest first.
 pub async fn with_predecessors(sql: &Sql<'_>, task: &Task) -> Result<Vec<Note>, Failure> {
-    let list = format!("SELECT {NOTE_COLUMNS} FROM notes WHERE task = ANY(?1) ORDER BY id");
+    let query = format!("SELECT {NOTE_COLUMNS} FROM notes WHERE task = ANY(?1) ORDER BY id");
     sql.many(
-        &list,
+        &query,
         &[Value::ids(task.earlier_tasks().chain([task.id]))],
         read_note,
     )
     .await
 }
 
-/// The newest notes of all tasks of a hiring.
+/// Returns the newest messages of all tasks of a hiring, in chronological order.
 pub async fn notes_of_hiring(
     sql: &Sql<'_>,
     hiring: HiringId,
-    notes_max: usize,
+    messages_max: usize,
 ) -> Result<Vec<Note>, Failure> {
-    let list = format!(
+    let query = format!(
         "SELECT {NOTE_COLUMNS} FROM notes WHERE task IN (SELECT id FROM tasks WHERE hiring = ?1)
          ORDER BY id DESC LIMIT ?2"
     );
     let mut newest = sql
-        .many(&list, &values![hiring, notes_max], read_note)
+        .many(&query, &values![hiring, messages_max], read_note)
         .await?;
     newest.reverse();
     Ok(newest)

@@ -1,5 +1,5 @@
-//! Reads tasks and their timelines. Lists load large inputs one by one, so that they cannot fill
-//! the memory.
+//! Reads tasks and their timelines. A list loads large tasks one at a time and stops when the page
+//! is full, which bounds its memory use.
 
 use muster_actors::ports::store::{COUNTED_MAX, Page, PageRequest, TaskFilter};
 use muster_protocol::base::ids::TaskId;
@@ -9,13 +9,13 @@ use muster_protocol::tasks::record::{Task, TimelineEntry};
 use super::columns::{BRIEF, LISTED, WHOLE, WITHOUT_INPUT, read_task};
 use crate::sql::pages;
 use crate::sql::{Failure, Row, Sql, Value, values};
-use crate::tables::lists::tasks::{RecordFilteredList, TaskList};
-use crate::tables::lists::{self, listed};
+use crate::tables::lists::listed;
+use crate::tables::tasks::lists::{RecordFilteredList, TaskList, filtered, record_filters};
 
 /// A page ends once its tasks have this many bytes.
 const PAGE_BYTES: usize = 8 * 1024 * 1024;
 
-/// A task by [`BRIEF`].
+/// Reads a task, omitting its input if that is large.
 pub async fn brief(sql: &Sql<'_>, id: TaskId) -> Result<Task, Failure> {
     sql.one(
         &format!("SELECT {} FROM tasks WHERE id = ?1", *BRIEF),
@@ -34,26 +34,27 @@ pub async fn without_input(sql: &Sql<'_>, id: TaskId) -> Result<Task, Failure> {
     .await
 }
 
-/// Reads the large tasks of a page, and ends it early once it is full.
+/// Loads the inputs and outputs that the list query omitted, and cuts the page short once it
+/// reaches [`PAGE_BYTES`].
 pub async fn fill_page(sql: &Sql<'_>, mut page: Page<Task>) -> Result<Page<Task>, Failure> {
     let mut bytes = 0;
-    for at in 0..page.items.len() {
+    for index in 0..page.items.len() {
         if bytes >= PAGE_BYTES {
-            page.items.truncate(at);
+            page.items.truncate(index);
             page.next = page.items.last().map(|task| *task.id.as_bytes());
             break;
         }
 
-        let task = &mut page.items[at];
+        let task = &mut page.items[index];
         if task.input_omitted {
             *task = self::task(sql, task.id).await?;
         }
 
-        bytes += task.input_bytes()
-            + task
-                .output
-                .as_ref()
-                .map_or(0, |output| output.as_bytes().len());
+        let output_bytes = task
+            .output
+            .as_ref()
+            .map_or(0, |output| output.as_bytes().len());
+        bytes += task.input_bytes() + output_bytes;
     }
 
     Ok(page)
@@ -68,7 +69,7 @@ pub async fn task(sql: &Sql<'_>, id: TaskId) -> Result<Task, Failure> {
     .await
 }
 
-/// The task created by the request with this idempotency key.
+/// Reads the task that was created by the request with this idempotency key.
 pub async fn task_of_request(sql: &Sql<'_>, request: RequestHash) -> Result<Task, Failure> {
     sql.one(
         &format!("SELECT {} FROM tasks WHERE request = ?1", *WHOLE),
@@ -78,15 +79,15 @@ pub async fn task_of_request(sql: &Sql<'_>, request: RequestHash) -> Result<Task
     .await
 }
 
-/// Tasks, newest first.
+/// Lists tasks, newest first.
 pub async fn tasks(
     sql: &Sql<'_>,
     filter: &TaskFilter,
     request: &PageRequest,
     has_filter_indexes: bool,
 ) -> Result<Page<Task>, Failure> {
-    let builder = lists::tasks::filtered(TaskList::new(sql.dialect(), has_filter_indexes), filter);
-    let record_filters = lists::tasks::record_filters(filter);
+    let builder = filtered(TaskList::new(sql.dialect(), has_filter_indexes), filter);
+    let record_filters = record_filters(filter);
 
     let page = if record_filters.is_empty() {
         let list = builder.build("tasks", &LISTED);
@@ -134,9 +135,9 @@ async fn record_filtered_page(
     })
 }
 
-/// A task's events, oldest first.
+/// Reads a task's timeline, oldest entry first.
 pub async fn timeline(sql: &Sql<'_>, id: TaskId) -> Result<Vec<TimelineEntry>, Failure> {
-    let list =
+    let query =
         "SELECT at, event, agent, reason, message FROM timeline WHERE task = ?1 ORDER BY entry";
     let read = |row: &mut Row<'_>| {
         let mut entry = TimelineEntry {
@@ -147,10 +148,11 @@ pub async fn timeline(sql: &Sql<'_>, id: TaskId) -> Result<Vec<TimelineEntry>, F
             message: row.take()?,
             worker_name: None,
         };
+        // These entries store the worker's name in the column `message`.
         if matches!(entry.event.as_str(), "task_claimed" | "task_started") {
             entry.worker_name = entry.message.take();
         }
         Ok(entry)
     };
-    sql.many(list, &values![id], read).await
+    sql.many(query, &values![id], read).await
 }

@@ -1,16 +1,17 @@
-//! The identity that a task shares with its retries. `retry_links` joins them into a *chain*.
+//! Links tasks to their retries. A retry is a new task that continues a failed or cancelled one.
+//! The table `retry_links` joins a task and its successive retries into a *chain*.
 //!
-//! Events and callback URLs belong to the chain, and are stored once, under its last task. Whatever
-//! names an earlier task finds the current one through [`current_query`]: an event, another retry,
-//! a parent's retry, or a schedule's check of its last run.
+//! External events and callback URLs belong to the whole chain, and are stored once, under its last
+//! task. Code that has the id of an earlier task finds the current task with [`current_query`].
+//! Examples are an incoming event, and a schedule that checks its last run.
 //!
-//! A retry with `from` beside another that is still open is a *fork*. It begins a second chain,
-//! with a snapshot of the events.
+//! A retry can restart from an earlier step (`from`) while another retry is still open. Such a
+//! retry is a *fork*. It begins a second chain, with a copy of the events.
 //!
-//! `protocol/src/tasks/record/retry.rs` says which fields a retry keeps. A retry keeps its place in
-//! the task tree, and inherits the children, steering messages and files of its predecessors. Step
-//! records are copied in the transaction that stores the retry, because each task has its own
-//! history. Retention keeps a task and its children until its retry has completed.
+//! `protocol/src/tasks/record/retry.rs` defines which fields a retry keeps. A retry has the same
+//! parent as the original task, and inherits the children, steering messages and files of its
+//! predecessors. Step records are copied in the transaction that stores the retry, because each
+//! task has its own history. Retention keeps a task and its children until its retry has completed.
 
 mod events;
 
@@ -20,16 +21,16 @@ use self::events::Handover;
 use crate::sql::{Failure, Row, Sql, Value, values};
 use crate::tables::json_markers::TaskMarker;
 
-/// Defines `later`: the task in the SQL expression `task`, and all that follow it in its chain or
-/// in forks.
+/// Returns a `WITH` clause that defines the table `later`. It contains the task given by the SQL
+/// expression `task`, and all of its later retries, including forks.
 fn later_query(task: &str) -> String {
     format!(
         "WITH RECURSIVE later (id) AS (SELECT {task} UNION ALL SELECT l.retry FROM later JOIN retry_links l ON l.task = later.id)"
     )
 }
 
-/// A query for the task that carries the work of `task` on. Where there are forks, it prefers an
-/// open one, then one that has completed, and then the newest.
+/// Returns a query for the latest retry of `task`, or for `task` itself if it has no retry. Among
+/// forks, the query prefers an open task, then a completed task, and then the newest.
 pub fn current_query(task: &str) -> String {
     format!(
         "{} SELECT id FROM later WHERE NOT EXISTS (SELECT 1 FROM retry_links l WHERE l.task = later.id AND l.is_fork = false)
@@ -39,7 +40,8 @@ pub fn current_query(task: &str) -> String {
     )
 }
 
-/// The retry that carries a task's work on. It may have been deleted since.
+/// Returns the retry that currently continues a task, if any. That retry may have been deleted
+/// since.
 pub async fn current(sql: &Sql<'_>, task: TaskId) -> Result<Option<TaskId>, Failure> {
     let current: TaskId = sql
         .one(&current_query("?1::uuid"), &values![task], |row| row.take())
@@ -47,7 +49,7 @@ pub async fn current(sql: &Sql<'_>, task: TaskId) -> Result<Option<TaskId>, Fail
     Ok(Some(current).filter(|current| *current != task))
 }
 
-/// The stored tasks that follow a task in its own chain, in their order.
+/// Returns the later tasks of a task's chain that still exist, in order. Forks are excluded.
 async fn successors(sql: &Sql<'_>, task: TaskId) -> Result<Vec<TaskId>, Failure> {
     let query = "WITH RECURSIVE later (id, depth) AS (SELECT ?1::uuid, 0
             UNION ALL SELECT l.retry, later.depth + 1 FROM later JOIN retry_links l ON l.task = later.id WHERE l.is_fork = false)
@@ -55,8 +57,8 @@ async fn successors(sql: &Sql<'_>, task: TaskId) -> Result<Vec<TaskId>, Failure>
     sql.many(query, &values![task], |row| row.take()).await
 }
 
-/// The task under which an ended task's events are stored, and the number of the last one that came
-/// before its retry.
+/// Returns the task under which an ended task's events are stored, and the number of the last event
+/// that arrived before the task was retried.
 pub async fn events_of(sql: &Sql<'_>, task: TaskId) -> Result<(TaskId, u32), Failure> {
     let query = "SELECT last_event FROM retry_links WHERE task = ?1 AND last_event IS NOT NULL";
     match sql
@@ -68,11 +70,12 @@ pub async fn events_of(sql: &Sql<'_>, task: TaskId) -> Result<(TaskId, u32), Fai
     }
 }
 
-/// Locks the last task of the chain. An event is then either stored before the chain grows, or
-/// finds the new retry.
+/// Locks the last task of the chain, and tries again if the chain has grown in the meantime. A
+/// concurrent event is then either stored before the new retry is added, or finds the new retry.
 async fn lock_chain(sql: &Sql<'_>, old: TaskId, new: TaskId) -> Result<Handover, Failure> {
     let mut locked = old;
     loop {
+        // If the last task is still open, the new retry is a fork.
         let lock = "SELECT ended_at IS NULL FROM tasks WHERE id = ?1 FOR NO KEY UPDATE";
         let is_fork = sql.one(lock, &values![locked], |row| row.take()).await?;
         let handover = Handover {
@@ -88,56 +91,61 @@ async fn lock_chain(sql: &Sql<'_>, old: TaskId, new: TaskId) -> Result<Handover,
     }
 }
 
-/// Adds a new retry of `old`, whose step records must be stored already. `NotFound` means that
-/// `old` was deleted meanwhile.
+/// Adds `new` to the chain as a retry of `old`. The retry's step records must be stored already.
+/// Fails with `NotFound` if `old` has been deleted.
 pub async fn add(sql: &Sql<'_>, old: TaskId, new: TaskId) -> Result<(), Failure> {
     let handover = lock_chain(sql, old, new).await?;
     let last_event = handover.give_events(sql).await?;
-    let link = "INSERT INTO retry_links (retry, task, is_fork, last_event) VALUES (?1, ?2, ?3, ?4)";
+    let insert_link =
+        "INSERT INTO retry_links (retry, task, is_fork, last_event) VALUES (?1, ?2, ?3, ?4)";
     if handover.is_fork {
         return sql
-            .execute(link, &values![new, old, true, None::<u32>])
+            .execute(insert_link, &values![new, old, true, None::<u32>])
             .await
             .map(drop);
     }
 
-    let holder = handover.holder();
-    // A link that is still there leads to a deleted retry.
+    let last_task = handover.holder();
+    // If the last task already has a link, that link leads to a deleted retry.
     sql.execute(
         "DELETE FROM retry_links WHERE task = ?1 AND is_fork = false",
-        &values![holder],
+        &values![last_task],
     )
     .await?;
 
-    sql.execute(link, &values![new, holder, false, last_event])
+    sql.execute(insert_link, &values![new, last_task, false, last_event])
         .await?;
     sql.execute(
         "UPDATE callbacks SET task = ?2 WHERE task = ?1",
-        &values![holder, new],
+        &values![last_task, new],
     )
     .await?;
 
-    // Lists leave out the tasks in this table, and older nodes follow its column `retry`.
-    let mark = "INSERT INTO retried_tasks (task, retry) VALUES (?1, ?2) ON CONFLICT (task) DO UPDATE SET retry = excluded.retry";
-    sql.execute(mark, &values![holder, new]).await.map(drop)
+    // Lists of retryable tasks omit the tasks in this table. Nodes of older releases also follow
+    // its column `retry`.
+    let mark_retried = "INSERT INTO retried_tasks (task, retry) VALUES (?1, ?2) ON CONFLICT (task) DO UPDATE SET retry = excluded.retry";
+    sql.execute(mark_retried, &values![last_task, new])
+        .await
+        .map(drop)
 }
 
-/// Takes locked tasks that are about to be deleted out of their chains.
+/// Removes tasks from their chains. The caller has locked the tasks and is about to delete them.
 pub async fn remove(sql: &Sql<'_>, tasks: &[TaskId]) -> Result<(), Failure> {
     let query = "SELECT retry FROM retry_links WHERE retry = ANY(?1) ORDER BY retry";
-    for retry in sql
+    let retry_ids: Vec<TaskId> = sql
         .many(query, &[Value::ids(tasks.iter().copied())], |row| {
             row.take()
         })
-        .await?
-    {
+        .await?;
+    for retry in retry_ids {
         unlink(sql, retry).await?;
     }
     Ok(())
 }
 
 async fn unlink(sql: &Sql<'_>, retry: TaskId) -> Result<(), Failure> {
-    // The lock keeps rows from being handed to a task that another transaction is erasing.
+    // The predecessor is locked, so that no rows are moved to it while another transaction erases
+    // it.
     let query = format!(
         "SELECT id, (SELECT is_fork FROM retry_links WHERE retry = ?1), {}
         FROM tasks WHERE id = (SELECT task FROM retry_links WHERE retry = ?1) FOR NO KEY UPDATE",
@@ -151,15 +159,16 @@ async fn unlink(sql: &Sql<'_>, retry: TaskId) -> Result<(), Failure> {
         ))
     };
 
-    let Some((before, is_fork, is_erased)) = sql.optional(&query, &values![retry], read).await?
+    let Some((predecessor, is_fork, is_erased)) =
+        sql.optional(&query, &values![retry], read).await?
     else {
         return Ok(());
     };
 
-    let pair = values![before, retry];
+    let params = values![predecessor, retry];
     sql.execute(
         "UPDATE retry_links SET task = ?1 WHERE task = ?2 AND is_fork = true",
-        &pair,
+        &params,
     )
     .await?;
 
@@ -172,11 +181,12 @@ async fn unlink(sql: &Sql<'_>, retry: TaskId) -> Result<(), Failure> {
         )
         .await?;
     } else if !is_fork && !is_erased {
-        // The link stays, so that a retry without `from` does not repeat the deleted task's steps.
+        // The last task of the chain returns its events and callbacks to its predecessor. The link
+        // stays, so that a later retry without `from` does not repeat the deleted task's steps.
         let restore = "UPDATE task_events SET task = ?1, withheld_from = nullif(withheld_from, ?2)
             WHERE task = ?2 AND number <= (SELECT last_event FROM retry_links WHERE retry = ?2)";
-        sql.execute(restore, &pair).await?;
-        sql.execute("UPDATE callbacks SET task = ?1 WHERE task = ?2", &pair)
+        sql.execute(restore, &params).await?;
+        sql.execute("UPDATE callbacks SET task = ?1 WHERE task = ?2", &params)
             .await?;
     }
 

@@ -1,4 +1,4 @@
-//! The conditions that select tasks by tag, error and age, for every list of tasks.
+//! Builds the SQL conditions that select tasks by tag, error and age. All task lists use them.
 
 use muster_protocol::base::ids::{ConversationId, TaskId};
 use muster_protocol::base::time::Timestamp;
@@ -9,22 +9,23 @@ use muster_protocol::tasks::selection::Selection;
 use crate::sql::Value;
 use crate::tables::json_markers::{RecordFilter, TaskMarker};
 
-/// Turns a value into a parameter, and returns its mark.
+/// Adds a value to a query's parameters, and returns its placeholder, such as `?3`.
 pub type Bind<'a> = &'a mut dyn FnMut(Value<'static>) -> String;
 
 const UNSUCCESSFUL: &str = "status IN ('failed', 'cancelled')";
 
-/// The ids of tasks begin with their time.
+/// Returns the lowest id of a task created at this time. A task id begins with its creation time.
 fn first_id_at(at: Timestamp) -> Value<'static> {
     TaskId::from_bytes((u128::from(at.unix_ms_unsigned()) << 80).to_be_bytes()).into()
 }
 
-/// A tag is looked up for each task, because all tasks with that tag may be far too many to read.
+/// Returns the condition that a task in `table` has a tag. The tag is looked up for each task,
+/// because there may be far too many tasks with that tag to read them all.
 pub fn has_tag(table: &str, name: &str, value: &str, bind: Bind<'_>) -> String {
     match name {
         tags::CAPABILITY => {
             let [given, lower] =
-                [value.to_owned(), value.to_lowercase()].map(|form| bind(form.into()));
+                [value.to_owned(), value.to_lowercase()].map(|spelling| bind(spelling.into()));
             format!("({table}.capability = {given} OR lower({table}.capability) = {lower})")
         }
         tags::USER => format!(
@@ -44,7 +45,7 @@ pub fn has_tag(table: &str, name: &str, value: &str, bind: Bind<'_>) -> String {
     }
 }
 
-/// The tags that a selection asks for, with those for errors.
+/// Returns the tags that a selection requires. Its error filters are also looked up as tags.
 pub fn tags_of(selection: &Selection) -> impl Iterator<Item = (&str, &str)> {
     let errors = [
         (tags::ERROR_TYPE, &selection.error_type),
@@ -57,7 +58,7 @@ pub fn tags_of(selection: &Selection) -> impl Iterator<Item = (&str, &str)> {
     )
 }
 
-/// The conditions on the column with the tasks' ids.
+/// Returns the selection's limits on creation time, as conditions on the task id column `id`.
 pub fn bounds(id: &str, selection: &Selection, bind: Bind<'_>) -> Vec<String> {
     let bounds = [
         (">=", selection.created_after),
@@ -65,11 +66,11 @@ pub fn bounds(id: &str, selection: &Selection, bind: Bind<'_>) -> Vec<String> {
     ];
     bounds
         .into_iter()
-        .filter_map(|(sign, at)| Some(format!("{id} {sign} {}", bind(first_id_at(at?)))))
+        .filter_map(|(operator, at)| Some(format!("{id} {operator} {}", bind(first_id_at(at?)))))
         .collect()
 }
 
-/// The conditions on the tasks in `table`.
+/// Returns all of the selection's conditions on the tasks in `table`.
 pub fn conditions(table: &str, selection: &Selection, bind: Bind<'_>) -> Vec<String> {
     let mut all: Vec<String> = tags_of(selection)
         .map(|(name, value)| has_tag(table, name, value, bind))
@@ -81,8 +82,9 @@ pub fn conditions(table: &str, selection: &Selection, bind: Bind<'_>) -> Vec<Str
 /// Returns the condition that a task in `table` can be retried, provided that its record also
 /// passes [`NOT_ERASED`].
 ///
-/// Three kinds of task are left out. A child is continued by its root's retry. A hiring has its own
-/// way to retry. The retry of an earlier turn would rewind its conversation.
+/// Three kinds of task are excluded. A child is continued by the retry of its root task. A hiring
+/// has its own retry request. Retrying any but the latest turn of a conversation would rewind the
+/// conversation.
 pub fn awaits_retry(table: &str) -> String {
     format!(
         "{table}.{UNSUCCESSFUL} AND {table}.parent IS NULL AND {table}.hiring IS NULL

@@ -1,4 +1,4 @@
-//! Stalled tasks: open tasks whose provider has gone offline.
+//! Finds and records stalled tasks, which are open tasks whose provider has gone offline.
 
 use async_trait::async_trait;
 use muster_actors::ports::store::{StallStore, StoreResult, UnattendedTask};
@@ -18,7 +18,7 @@ fn read(row: &mut Row<'_>) -> Result<UnattendedTask, Failure> {
     let task = row.take()?;
     let provider = row.take()?;
     let since = row.take()?;
-    // A negative chunk count is read as `u64::MAX`.
+    // The query returns -1 if the task has ended or has another provider. That becomes `u64::MAX`.
     Ok(UnattendedTask {
         task,
         provider,
@@ -27,12 +27,13 @@ fn read(row: &mut Row<'_>) -> Result<UnattendedTask, Failure> {
     })
 }
 
-/// The exclusive lower id bound of a page.
+/// Returns the exclusive lower bound for the task ids of a page.
 fn from(after: Option<TaskId>) -> [u8; 16] {
     after.map_or([0; 16], |after| *after.as_bytes())
 }
 
-/// Open tasks that are unchanged, and whose providers have been offline, since the cutoff.
+/// Lists open tasks that are not yet marked as stalled, although they have not changed and their
+/// provider has not been seen since `before`.
 pub async fn left_alone(
     sql: &Sql<'_>,
     before: Timestamp,
@@ -69,19 +70,20 @@ pub async fn left_alone(
     scan.take(sql, limit, read_unless_paused).await
 }
 
-/// Tasks marked as stalled.
+/// Lists the tasks that are marked as stalled.
 pub async fn noted(
     sql: &Sql<'_>,
     after: Option<TaskId>,
     limit: usize,
 ) -> Result<Vec<UnattendedTask>, Failure> {
-    let list = "SELECT s.task, s.provider, s.since,
+    let query = "SELECT s.task, s.provider, s.since,
             CASE WHEN t.status IN ('pending', 'in_progress') AND t.provider = s.provider THEN s.chunks ELSE -1 END
         FROM stalls s JOIN tasks t ON t.id = s.task WHERE s.task > ?1 ORDER BY s.task LIMIT ?2";
-    sql.many(list, &values![from(after), limit], read).await
+    sql.many(query, &values![from(after), limit], read).await
 }
 
-/// Marks a task as stalled, once per provider.
+/// Marks a task as stalled and returns it. Returns `None` if the task is already marked for this
+/// provider, has ended or was reassigned.
 pub async fn note(
     sql: &Sql<'_>,
     stall: UnattendedTask,
@@ -94,21 +96,21 @@ pub async fn note(
         chunks,
     } = stall;
 
-    // The lock makes a concurrent finish or reassignment wait, and then see the mark.
-    let open = "SELECT 1 FROM tasks WHERE id = ?1 AND provider = ?2 AND status IN ('pending', 'in_progress')
+    // The lock makes a concurrent transaction that ends or reassigns the task wait, and then see
+    // the mark.
+    let lock_if_open = "SELECT 1 FROM tasks WHERE id = ?1 AND provider = ?2 AND status IN ('pending', 'in_progress')
         FOR NO KEY UPDATE";
-    if !sql.exists(open, &values![task, provider]).await? {
+    if !sql.exists(lock_if_open, &values![task, provider]).await? {
         return Ok(None);
     }
 
     let insert = "INSERT INTO stalls (task, provider, since, chunks) VALUES (?1, ?2, ?3, ?4)
         ON CONFLICT (task) DO UPDATE SET provider = excluded.provider, since = excluded.since, chunks = excluded.chunks
         WHERE stalls.provider <> excluded.provider";
-    if sql
+    let changed_rows = sql
         .execute(insert, &values![task, provider, since, chunks])
-        .await?
-        == 0
-    {
+        .await?;
+    if changed_rows == 0 {
         return Ok(None);
     }
 
@@ -117,21 +119,23 @@ pub async fn note(
     Ok(Some(task))
 }
 
-/// Clears the mark.
+/// Removes a task's stall mark. Returns the task if it was marked and is still open.
 pub async fn end(sql: &Sql<'_>, id: TaskId, now: Timestamp) -> Result<Option<Task>, Failure> {
     let delete = "DELETE FROM stalls WHERE task = ?1 RETURNING since";
     let Some(since) = sql.optional(delete, &values![id], |row| row.take()).await? else {
         return Ok(None);
     };
+
     let task = reads::brief(sql, id).await?;
     if task.status.is_final() {
         return Ok(None);
     }
+
     webhooks::queue_all(sql, || WebhookEvent::of_return(&task, since, now)).await?;
     Ok(Some(task))
 }
 
-/// When a task stalled.
+/// Returns the time at which a task stalled.
 pub async fn since(sql: &Sql<'_>, task: TaskId) -> Result<Option<Timestamp>, Failure> {
     sql.optional(
         "SELECT since FROM stalls WHERE task = ?1",

@@ -1,4 +1,5 @@
-//! Reads step records and logs. [`crate::append::steps`] writes them.
+//! Reads step records and task logs. A step record stores the result of one operation of a handler,
+//! so that a replay need not repeat the operation. [`crate::append::steps`] writes the records.
 
 pub mod batch;
 pub(super) mod outcomes;
@@ -26,10 +27,10 @@ use crate::sql::{Failure, Row, Sql, Value, transaction, values};
 use crate::tables::json_markers::{self, TaskMarker};
 
 const PAGE_RECORDS_MAX: usize = 1_000;
-/// A page ends with the record that passes this size.
+/// The record that takes a page over this size is the last one on the page.
 const PAGE_BYTES: usize = 2 * 1024 * 1024;
 
-/// Reads [`OUTLINE`].
+/// Reads the columns [`OUTLINE`], which make up a record without its JSON documents.
 fn read_outline(row: &mut Row<'_>) -> Result<StepRecord, Failure> {
     Ok(StepRecord {
         number: row.take()?,
@@ -52,7 +53,7 @@ fn read_outline(row: &mut Row<'_>) -> Result<StepRecord, Failure> {
     })
 }
 
-/// Reads [`OUTLINE`], `task` and `error`.
+/// Reads the columns [`OUTLINE`], `task` and `error`.
 fn read_with_error(row: &mut Row<'_>) -> Result<StepRecord, Failure> {
     let outline = read_outline(row)?;
     let damage = Damage::of("steps", row.take()?);
@@ -62,7 +63,7 @@ fn read_with_error(row: &mut Row<'_>) -> Result<StepRecord, Failure> {
     })
 }
 
-/// Reads [`OUTLINE`], `task` and [`DOCUMENTS`].
+/// Reads the columns [`OUTLINE`], `task` and [`DOCUMENTS`].
 fn read_whole(row: &mut Row<'_>) -> Result<StepRecord, Failure> {
     let outline = read_outline(row)?;
     let damage = Damage::of("steps", row.take()?);
@@ -79,38 +80,45 @@ fn read_whole(row: &mut Row<'_>) -> Result<StepRecord, Failure> {
     })
 }
 
+/// Reads a page of complete records for a worker, starting at the record number `from`.
 async fn page(
     sql: &Sql<'_>,
     task: TaskId,
     from: u32,
     only_waiting: bool,
 ) -> Result<RecordPage, Failure> {
-    let wanted = if only_waiting {
+    let condition = if only_waiting {
         "task = ?1 AND status = 'waiting'"
     } else {
         "task = ?1"
     };
-    let sizes = format!(
-        "SELECT number, bytes FROM steps WHERE {wanted} AND number >= ?2 ORDER BY number LIMIT ?3"
+
+    // Read the sizes first, to choose a page without loading too many documents.
+    let sizes_query = format!(
+        "SELECT number, bytes FROM steps WHERE {condition} AND number >= ?2 ORDER BY number LIMIT ?3"
     );
     let read = |row: &mut Row<'_>| Ok((row.take()?, row.take()?));
     let sizes: Vec<(u32, usize)> = sql
-        .many(&sizes, &values![task, from, PAGE_RECORDS_MAX + 1], read)
+        .many(
+            &sizes_query,
+            &values![task, from, PAGE_RECORDS_MAX + 1],
+            read,
+        )
         .await?;
+
     let mut count = 0;
     let mut bytes = 0;
-
     while count < sizes.len().min(PAGE_RECORDS_MAX) && bytes < PAGE_BYTES {
         bytes += sizes[count].1;
         count += 1;
     }
 
     let next = sizes.get(count).map(|(number, _)| *number);
-    let list = format!(
-        "SELECT {OUTLINE}, task, {DOCUMENTS} FROM steps WHERE {wanted} AND number >= ?2 ORDER BY number LIMIT ?3"
+    let query = format!(
+        "SELECT {OUTLINE}, task, {DOCUMENTS} FROM steps WHERE {condition} AND number >= ?2 ORDER BY number LIMIT ?3"
     );
     let records = sql
-        .many(&list, &values![task, from, count], read_whole)
+        .many(&query, &values![task, from, count], read_whole)
         .await?;
     Box::pin(outcomes::add(sql, task, records, next)).await
 }
@@ -131,13 +139,15 @@ async fn list(sql: &Sql<'_>, task: TaskId, selection: StepSelection) -> Result<S
             .await?
         }
         StepSelection::Notable { limit } => {
-            let asked = values![task, 1_u32, limit];
+            // Take the newest records. If there may be more, add the newest failed or skipped
+            // ones.
+            let params = values![task, 1_u32, limit];
             let mut records = sql
-                .many(&select("", "DESC"), &asked, read_with_error)
+                .many(&select("", "DESC"), &params, read_with_error)
                 .await?;
             if records.len() == limit {
                 let notable = select("AND (status = 'failed' OR left_behind = true)", "DESC");
-                records.extend(sql.many(&notable, &asked, read_with_error).await?);
+                records.extend(sql.many(&notable, &params, read_with_error).await?);
             }
 
             records.sort_by_key(|record| record.number);
@@ -168,7 +178,7 @@ async fn log_lines(
     task: TaskId,
     key: Option<&str>,
 ) -> Result<Vec<(AgentId, LogLine)>, Failure> {
-    let list = "SELECT agent, at, level, step, message FROM task_logs
+    let query = "SELECT agent, at, level, step, message FROM task_logs
         WHERE task = ?1 AND (?2::uuid IS NULL OR step_key = ?2) ORDER BY number";
     let read = |row: &mut Row<'_>| {
         Ok((
@@ -181,9 +191,12 @@ async fn log_lines(
             },
         ))
     };
-    sql.many(list, &values![task, key.map(hash_of)], read).await
+    sql.many(query, &values![task, key.map(hash_of)], read)
+        .await
 }
 
+/// Lists the unclaimed tasks that some worker has already run. A task is included if it belongs to
+/// `owner`, or if `agent` has run it or is named as one of its allowed agents.
 async fn parked(
     sql: &Sql<'_>,
     agent: AgentId,

@@ -1,5 +1,9 @@
-//! What waiting tasks store beside their rows: the server's parts, checkpoints, messages and new
-//! options.
+//! Stores the data that a task needs in order to wait and resume: checkpoints, messages, changed
+//! options and server parts. Also finds the descendants for which a task may be waiting.
+//!
+//! A *server part* is a piece of a task's output that the server writes rather than the worker,
+//! such as a question or its answer. It is first stored in `server_parts`. The node that writes the
+//! task's stream then appends it to the stream.
 
 use async_trait::async_trait;
 use muster_actors::ports::store::{StoreResult, WaitStore};
@@ -20,6 +24,7 @@ use muster_protocol::tasks::record::{Task, TaskStatus};
 use muster_protocol::tasks::steps::children::QueuedChildren;
 
 use super::damaged::{self, LOST_PARTS};
+use super::stream_output;
 use super::{channels, notes, reads, steps};
 use crate::SqlStore;
 use crate::append::checkpoints;
@@ -29,18 +34,17 @@ use crate::logs::rows;
 use crate::sql::row::broken;
 use crate::sql::{Failure, Row, Sql, Value, transaction, values};
 use crate::tables::json_markers::TaskMarker;
-use crate::tables::streams;
 
-/// Takes the place of a damaged part of the server.
+/// The placeholder for a corrupt server part.
 const LOST_PART: &str = r#"{"type":"data","data":{},"id":"lost","name":"chunks_lost"}"#;
 
-/// Writes these effects of a job. It must precede the job's own rows, which close an ended task's
-/// stream.
+/// Writes the effects of a job (a queued task) that are stored outside the task's row. Call this
+/// before saving the job itself, which closes the stream of an ended task.
 pub async fn save(sql: &Sql<'_>, job: &mut Job, now: Timestamp) -> Result<(), Failure> {
-    let mut parts = Vec::new();
+    let mut part_rows = Vec::new();
     for effect in &job.effects {
         match (effect, &mut job.subject) {
-            (Effect::Part(new), _) => parts.push(Vec::from(values![
+            (Effect::Part(new), _) => part_rows.push(Vec::from(values![
                 job.id,
                 new.number,
                 new.attempt,
@@ -48,12 +52,15 @@ pub async fn save(sql: &Sql<'_>, job: &mut Job, now: Timestamp) -> Result<(), Fa
                 new.answered_at
             ])),
             (Effect::Checkpoint(new), _) => checkpoints::save(sql, job.id, new, now).await?,
-            // Drop what the worker has saved, or a client could read it by reassigning the task to
-            // an agent of its own.
+            // Delete the data that the former worker saved. Otherwise, a client could read that
+            // data by reassigning the task to its own agent.
             (Effect::Reassigned { .. }, subject) => {
                 let keeps_steps = matches!(subject, Subject::Task(task) if task.queue.as_ref().is_some_and(|record| record.recorded.is_some()));
-                let saved = ["worker_checkpoints", "turn_states"];
-                for table in saved.into_iter().chain((!keeps_steps).then_some("steps")) {
+                let worker_tables = ["worker_checkpoints", "turn_states"];
+                for table in worker_tables
+                    .into_iter()
+                    .chain((!keeps_steps).then_some("steps"))
+                {
                     sql.execute(
                         &format!("DELETE FROM {table} WHERE task = ?1"),
                         &values![job.id],
@@ -70,7 +77,8 @@ pub async fn save(sql: &Sql<'_>, job: &mut Job, now: Timestamp) -> Result<(), Fa
     }
 
     let insert = "INSERT INTO server_parts (task, number, attempt, part, answered_at) VALUES (?1, ?2, ?3, ?4, ?5)";
-    sql.defer_each(insert, &parts).await?;
+    sql.defer_each(insert, &part_rows).await?;
+
     if job.work.waits.parts > 0 && job.has_just_ended() {
         if job.work.waits.count > 0 && job.work.status() != TaskStatus::Completed {
             Box::pin(steps::outcomes::keep_answers(sql, job)).await?;
@@ -85,7 +93,7 @@ pub async fn save(sql: &Sql<'_>, job: &mut Job, now: Timestamp) -> Result<(), Fa
 
 async fn replace_options(sql: &Sql<'_>, task: &mut Task, options: &Json) -> Result<(), Failure> {
     let stored = reads::task(sql, task.id).await?;
-    // New options on an empty message would hide the damage.
+    // Adding options to the placeholder for a corrupt input would hide the corruption.
     if damage::is_lost(&stored.input) {
         return Ok(());
     }
@@ -109,28 +117,30 @@ async fn replace_options(sql: &Sql<'_>, task: &mut Task, options: &Json) -> Resu
     Ok(())
 }
 
-/// Appends the server's parts that no owner has, since an ended stream gets no owner any more.
-/// Returns its last seq.
+/// Appends the server parts that are still missing from an ending task's stream, because no node
+/// will write to the stream afterwards. Returns the stream's last sequence number.
 async fn append_remaining(
     sql: &Sql<'_>,
     task: TaskId,
-    count: u32,
+    part_count: u32,
     now: Timestamp,
 ) -> Result<u64, Failure> {
-    let begin = "INSERT INTO streams (task, epoch, first_seq, last_seq) VALUES (?1, 0, 1, 0) ON CONFLICT (task) DO NOTHING";
-    sql.execute(begin, &values![task]).await?;
-    let last_seq = streams::lock(sql, task)
+    let create_stream = "INSERT INTO streams (task, epoch, first_seq, last_seq) VALUES (?1, 0, 1, 0) ON CONFLICT (task) DO NOTHING";
+    sql.execute(create_stream, &values![task]).await?;
+    let last_seq = stream_output::lock(sql, task)
         .await?
         .map_or(0, |head| head.last_seq);
-    if !streams::seqs_of_keys(sql, task, &[ServerPart::key(count)])
+
+    // Parts are appended in order, so none is missing if the last one is in the stream.
+    let has_last_part = !stream_output::seqs_of_keys(sql, task, &[ServerPart::key(part_count)])
         .await?
-        .is_empty()
-    {
+        .is_empty();
+    if has_last_part {
         return Ok(last_seq);
     }
 
     let mut summary = Summary::default();
-    streams::each_chunk(sql, task, |chunk| summary.add(chunk)).await?;
+    stream_output::each_chunk(sql, task, |chunk| summary.add(chunk)).await?;
     let mut log = StreamLog::restore(last_seq, Vec::new());
     log.summarise(summary);
 
@@ -153,7 +163,7 @@ async fn append_remaining(
 }
 
 async fn server_parts(sql: &Sql<'_>, task: TaskId, after: u32) -> Result<Vec<ServerPart>, Failure> {
-    let list = "SELECT task, number, attempt, answered_at, part FROM server_parts WHERE task = ?1 AND number > ?2 ORDER BY number";
+    let query = "SELECT task, number, attempt, answered_at, part FROM server_parts WHERE task = ?1 AND number > ?2 ORDER BY number";
     let read = |row: &mut Row<'_>| {
         let damage = Damage::of("server_parts", row.take()?);
         let number = row.take()?;
@@ -166,14 +176,16 @@ async fn server_parts(sql: &Sql<'_>, task: TaskId, after: u32) -> Result<Vec<Ser
             part: row.cell()?.json_or(LOST_PART, damage).ok_or_else(broken)?,
         })
     };
-    sql.many(list, &values![task, after], read).await
+    sql.many(query, &values![task, after], read).await
 }
 
-/// Where a stream ends once it has all `count` of the server's parts.
-pub async fn last_seq(sql: &Sql<'_>, task: TaskId, count: u32) -> Result<u64, Failure> {
-    /// Only the newest can be missing, while a task may sleep any number of times.
+/// Returns the last sequence number that the stream will have once all of its `part_count` server
+/// parts are appended.
+pub async fn last_seq(sql: &Sql<'_>, task: TaskId, part_count: u32) -> Result<u64, Failure> {
+    /// A task can have any number of server parts, but only the newest can be missing from its
+    /// stream.
     const MISSING_MAX: usize = 4_096;
-    let keys: Vec<_> = (1..=count)
+    let keys: Vec<_> = (1..=part_count)
         .rev()
         .take(MISSING_MAX)
         .map(ServerPart::key)
@@ -188,7 +200,8 @@ pub async fn last_seq(sql: &Sql<'_>, task: TaskId, count: u32) -> Result<u64, Fa
     Ok(log.last_seq() + (keys.len() - appended) as u64)
 }
 
-/// The newest checkpoint, by whichever door it came.
+/// Returns the task's newest checkpoint, whether it was saved by a queue worker or through the task
+/// channel.
 pub async fn checkpoint(sql: &Sql<'_>, task: TaskId) -> Result<Option<Checkpoint>, Failure> {
     let query = "SELECT task, seq, state FROM worker_checkpoints w WHERE task = ?1
         AND NOT EXISTS (SELECT 1 FROM task_checkpoints c WHERE c.task = ?1 AND c.updated_at > w.updated_at)";
@@ -204,52 +217,55 @@ async fn children_among(
     parent: TaskId,
     tasks: &[TaskId],
 ) -> Result<Vec<TaskId>, Failure> {
-    let list = "SELECT id FROM tasks WHERE parent = ?1 AND id = ANY(?2)";
+    let query = "SELECT id FROM tasks WHERE parent = ?1 AND id = ANY(?2)";
     sql.many(
-        list,
+        query,
         &[parent.into(), Value::ids(tasks.iter().copied())],
         |row| row.take(),
     )
     .await
 }
 
-/// The search stops at a running task, because its own worker asks about the tasks below it.
+/// Returns the children that are queued, or that have a queued descendant. The search does not go
+/// below a running task, because that task's worker makes the same check for its own children.
 async fn queued_children(sql: &Sql<'_>, parent: TaskId) -> Result<QueuedChildren, Failure> {
-    let list = "WITH RECURSIVE tree (child, id, phase) AS (
+    let query = "WITH RECURSIVE tree (child, id, phase) AS (
             SELECT id, id, (SELECT phase FROM work WHERE work.id = tasks.id) FROM tasks WHERE parent = ?1 AND ended_at IS NULL
             UNION ALL SELECT tree.child, c.id, (SELECT phase FROM work WHERE work.id = c.id)
             FROM tree JOIN tasks c ON c.parent = tree.id WHERE tree.phase = 'parked' AND c.ended_at IS NULL)
         SELECT DISTINCT child, phase = 'limited' FROM tree
         WHERE phase = 'queued' OR phase = 'limited' AND EXISTS (SELECT 1 FROM rule_claims WHERE task = ?1)";
     let found: Vec<(TaskId, bool)> = sql
-        .many(list, &values![parent], |row| Ok((row.take()?, row.take()?)))
+        .many(query, &values![parent], |row| {
+            Ok((row.take()?, row.take()?))
+        })
         .await?;
-    let mut queued = QueuedChildren::default();
 
+    let mut queued = QueuedChildren::default();
     for (child, is_limited) in found {
         if is_limited {
-            &mut queued.for_rule
+            queued.for_rule.push(child);
         } else {
-            &mut queued.for_worker
+            queued.for_worker.push(child);
         }
-        .push(child);
     }
 
     Ok(queued)
 }
 
-/// The children of the tasks that a retry continues count as its own.
+/// Lists a task's open descendants. For a retry, these include the descendants of the tasks that it
+/// continues.
 async fn open_descendants(
     sql: &Sql<'_>,
     root: TaskId,
     limit: usize,
 ) -> Result<Vec<TaskId>, Failure> {
     let stored = reads::without_input(sql, root).await?;
-    let list = "WITH RECURSIVE tree (id, ended_at) AS (SELECT id, ended_at FROM tasks WHERE parent = ANY(?1)
+    let query = "WITH RECURSIVE tree (id, ended_at) AS (SELECT id, ended_at FROM tasks WHERE parent = ANY(?1)
             UNION ALL SELECT c.id, c.ended_at FROM tree JOIN tasks c ON c.parent = tree.id)
         SELECT id FROM tree WHERE ended_at IS NULL LIMIT ?2";
     sql.many(
-        list,
+        query,
         &[
             Value::ids(stored.predecessors().chain([root])),
             limit.into(),
@@ -259,13 +275,14 @@ async fn open_descendants(
     .await
 }
 
+/// Returns an open descendant of an ended task that was retried on its own, if there is one.
 async fn separately_retried_descendant(
     sql: &Sql<'_>,
     root: TaskId,
 ) -> Result<Option<TaskId>, Failure> {
     let stored = reads::without_input(sql, root).await?;
-    // The end of a task that has not completed marks all of its open children as cancelled, so any
-    // other has joined it since.
+    // When a task fails or is cancelled, all of its open children are marked for cancellation. An
+    // open descendant without that mark must have been added afterwards.
     let query = format!(
         "WITH RECURSIVE tree (id, ended_at) AS (SELECT id, ended_at FROM tasks WHERE id = ANY(?1)
             UNION ALL SELECT c.id, c.ended_at FROM tree JOIN tasks c ON c.parent = tree.id
@@ -280,10 +297,8 @@ async fn separately_retried_descendant(
         if !TaskMarker::Retry.holds_in(row.cell()?) {
             return Ok(None);
         }
-        Ok(damaged::work(row.cell()?, id)?
-            .cancellation
-            .is_none()
-            .then_some(id))
+        let is_cancelling = damaged::work(row.cell()?, id)?.cancellation.is_some();
+        Ok((!is_cancelling).then_some(id))
     };
     let found = sql
         .many(
@@ -319,9 +334,9 @@ impl WaitStore for SqlStore {
         conversation: ConversationId,
         limit: usize,
     ) -> StoreResult<Vec<TaskId>> {
-        let list = "SELECT id FROM tasks WHERE conversation = ?1 AND parent IS NOT NULL AND ended_at IS NULL LIMIT ?2";
+        let query = "SELECT id FROM tasks WHERE conversation = ?1 AND parent IS NOT NULL AND ended_at IS NULL LIMIT ?2";
         self.read(transaction!(|sql| sql
-            .many(list, &values![conversation, limit], |row| row.take())
+            .many(query, &values![conversation, limit], |row| row.take())
             .await))
             .await
     }

@@ -1,5 +1,8 @@
-//! Creates, starts, ends and reassigns a task outside a batch. Every change of state first locks
-//! the row of its stream.
+//! Creates, starts, ends and reassigns tasks outside the queue's shared transactions (batches).
+//! This mostly concerns direct tasks, which are addressed to one agent and bypass the queue.
+//!
+//! Every change of state first locks the row of the task's stream. The stream's epoch is a fencing
+//! token, which shows whether the calling node still owns the stream.
 
 use std::collections::{HashMap, HashSet};
 
@@ -15,18 +18,22 @@ use muster_protocol::tasks::record::{Task, TaskStatus};
 
 use super::jobs::{self, QueueChanges, locks, positions};
 use super::reads::{self, task};
+use super::stream_output;
 use crate::sql::{Failure, Sql, values};
-use crate::tables::{streams, webhooks};
+use crate::tables::webhooks;
 
-/// Adds a new task in a transaction of its own. Returns its position if it waits for a worker; none
-/// waits below `floor`.
+/// Stores a new task in its own transaction, and returns its queue position if it is queued.
+/// `floor` is a lower bound on the positions in that queue.
 pub async fn create_job(sql: &Sql<'_>, job: Job, floor: i64) -> Result<Option<i64>, Failure> {
     let task = job.as_created.clone().ok_or(StoreError::NotFound)?;
     if let Some(request) = &task.payment.request {
         // An expired idempotency key can be reused.
-        let free = "UPDATE tasks SET request = NULL WHERE request = ?1 AND created_at < ?2";
-        sql.execute(free, &values![request, task.created_at.plus_ms(-KEPT_MS)])
-            .await?;
+        let release_key = "UPDATE tasks SET request = NULL WHERE request = ?1 AND created_at < ?2";
+        sql.execute(
+            release_key,
+            &values![request, task.created_at.plus_ms(-KEPT_MS)],
+        )
+        .await?;
     }
 
     if job.needs_position() {
@@ -34,41 +41,37 @@ pub async fn create_job(sql: &Sql<'_>, job: Job, floor: i64) -> Result<Option<i6
     }
 
     let floors = HashMap::from([(job.lane, floor)]);
-    let mut new = [job];
-    let positions = Box::pin(positions::take(sql, &new, &floors, task.created_at)).await?;
+    let mut new_jobs = [job];
+    let positions = Box::pin(positions::take(sql, &new_jobs, &floors, task.created_at)).await?;
     let queue = QueueChanges {
         positions,
         ..QueueChanges::default()
     };
-    jobs::save(sql, &mut new, &queue, task.created_at).await?;
+    jobs::save(sql, &mut new_jobs, &queue, task.created_at).await?;
     Ok(queue.positions.get(&task.id).copied())
 }
 
-/// Queues the tasks of trigger handlers in order, in the transaction of what has triggered them.
+/// Queues, in order, the tasks that handle a message, an offer or a request to vote. This runs in
+/// the transaction that stores the triggering event.
 pub async fn create_triggered(sql: &Sql<'_>, tasks: &[Task]) -> Result<(), Failure> {
     let Some(now) = tasks.last().map(|task| task.created_at) else {
         return Ok(());
     };
 
-    let mut new: Vec<Job> = tasks
+    let mut new_jobs: Vec<Job> = tasks
         .iter()
         .map(|task| Job::new_task(task.clone().into()))
         .collect();
     positions::plan_by_key(sql).await?;
-    let positions = Box::pin(positions::take(sql, &new, &HashMap::new(), now)).await?;
-    jobs::save(
-        sql,
-        &mut new,
-        &QueueChanges {
-            positions,
-            ..QueueChanges::default()
-        },
-        now,
-    )
-    .await
+    let positions = Box::pin(positions::take(sql, &new_jobs, &HashMap::new(), now)).await?;
+    let queue = QueueChanges {
+        positions,
+        ..QueueChanges::default()
+    };
+    jobs::save(sql, &mut new_jobs, &queue, now).await
 }
 
-/// A direct task after an event.
+/// Applies an event to a direct task, without storing the result.
 fn decide(task: Task, event: &Event, now: Timestamp) -> Result<Job, StoreError> {
     let status = task.status;
     let mut job = Job::direct(task);
@@ -89,46 +92,44 @@ async fn save(sql: &Sql<'_>, mut job: Job, now: Timestamp) -> Result<Task, Failu
 }
 
 pub async fn finish_task(sql: &Sql<'_>, finish: &Finish) -> Result<Task, Failure> {
-    let head = streams::lock(sql, finish.task).await?;
+    let head = stream_output::lock(sql, finish.task).await?;
     let task = locks::direct(sql, finish.task).await?;
 
-    // The task has just joined its queue, and only a batch can end its children and its questions,
-    // or submit its cleanups.
-    if task.queue.as_ref().is_some_and(|record| {
+    // These are signs that the task has been queued in the meantime. Only a batch can end a
+    // task's children and questions, or submit its cleanups.
+    let needs_batch = task.queue.as_ref().is_some_and(|record| {
         record.links.has_children || record.has_cleanups || record.waits.parts > 0
-    }) {
+    });
+    if needs_batch {
         return Err(StoreError::Conflict.into());
     }
 
-    // The provider may have found the task in a list, and worked on the substitute.
-    let ending = if damage::in_task(&task) {
+    // If the input is corrupt, the provider may have worked on a placeholder that it found in a
+    // task list. Its result must then be ignored.
+    let outcome = if damage::in_task(&task) {
         damage::ending()
     } else {
         finish.ending.clone()
     };
-    let job = decide(task, &Event::End(ending, finish.by), finish.now)?;
+    let job = decide(task, &Event::End(outcome, finish.by), finish.now)?;
     if !head.is_some_and(|head| head.epoch == finish.epoch && head.last_seq == finish.last_seq) {
         return Err(StoreError::Fenced.into());
     }
 
-    Box::pin(save(
-        sql,
-        Job {
-            last_seq: Some(finish.last_seq),
-            ..job
-        },
-        finish.now,
-    ))
-    .await
+    let job = Job {
+        last_seq: Some(finish.last_seq),
+        ..job
+    };
+    Box::pin(save(sql, job, finish.now)).await
 }
 
 /// Reassigns a pending task to another provider.
 pub async fn reassign_task(sql: &Sql<'_>, reassign: &Reassign) -> Result<Task, Failure> {
-    let head = streams::lock(sql, reassign.task).await?;
-    let before = locks::direct(sql, reassign.task).await?;
-    let former = before.provider;
+    let head = stream_output::lock(sql, reassign.task).await?;
+    let locked_task = locks::direct(sql, reassign.task).await?;
+    let former_provider = locked_task.provider;
     let job = decide(
-        before,
+        locked_task,
         &Event::Reassign {
             provider: reassign.provider,
             by: reassign.by,
@@ -140,22 +141,23 @@ pub async fn reassign_task(sql: &Sql<'_>, reassign: &Reassign) -> Result<Task, F
         return Err(StoreError::Fenced.into());
     }
 
-    // The provider's pool has queued the task meanwhile.
+    // The task has been queued for the provider's workers in the meantime.
     if job.record().is_some() {
         return Err(StoreError::WrongStatus(TaskStatus::Pending).into());
     }
 
     Box::pin(save(sql, job, reassign.now)).await?;
-    // With an input of any size, which the new provider is sent.
-    let given = task(sql, reassign.task).await?;
-    webhooks::queue_reassigned(sql, &given, former).await?;
-    Ok(given)
+
+    // Read the task again, because the new provider needs the input even if it is large.
+    let reassigned_task = task(sql, reassign.task).await?;
+    webhooks::queue_reassigned(sql, &reassigned_task, former_provider).await?;
+    Ok(reassigned_task)
 }
 
-/// Starts pending tasks at the given times, and returns those that changed. Started tasks are left
-/// alone, because several paths can start one.
-pub async fn begin(sql: &Sql<'_>, begun: &[(TaskId, Timestamp)]) -> Result<Vec<TaskId>, Failure> {
-    let times: HashMap<TaskId, Timestamp> = begun.iter().copied().collect();
+/// Starts pending tasks at the given times, and returns the ids of the tasks that it started. Other
+/// tasks are ignored, because several kinds of request can start the same task.
+pub async fn begin(sql: &Sql<'_>, starts: &[(TaskId, Timestamp)]) -> Result<Vec<TaskId>, Failure> {
+    let times: HashMap<TaskId, Timestamp> = starts.iter().copied().collect();
     let Some(latest) = times.values().copied().max() else {
         return Ok(Vec::new());
     };
@@ -172,24 +174,25 @@ pub async fn begin(sql: &Sql<'_>, begun: &[(TaskId, Timestamp)]) -> Result<Vec<T
     Ok(pending.iter().map(|job| job.id).collect())
 }
 
-/// See [`crate::append::BeginTasks`].
+/// Starts the tasks whose first chunks are being stored. Returns the status of each task that can
+/// no longer run. See [`crate::append::BeginTasks`].
 pub fn begin_streaming<'a>(
     sql: &'a Sql<'a>,
-    asked: &'a [(TaskId, Timestamp)],
+    starts: &'a [(TaskId, Timestamp)],
 ) -> BoxFuture<'a, Result<HashMap<TaskId, TaskStatus>, Failure>> {
     Box::pin(async move {
-        let begun: HashSet<TaskId> = begin(sql, asked).await?.into_iter().collect();
-        let mut wrong = HashMap::new();
-        for (id, _) in asked {
-            if !begun.contains(id) {
+        let started_ids: HashSet<TaskId> = begin(sql, starts).await?.into_iter().collect();
+        let mut unstartable_tasks = HashMap::new();
+        for (id, _) in starts {
+            if !started_ids.contains(id) {
                 let status = reads::without_input(sql, *id).await?.status;
-                // A task that another path already started is fine.
+                // It is not an error if another request has already started the task.
                 if status != TaskStatus::InProgress {
-                    wrong.insert(*id, status);
+                    unstartable_tasks.insert(*id, status);
                 }
             }
         }
 
-        Ok(wrong)
+        Ok(unstartable_tasks)
     })
 }

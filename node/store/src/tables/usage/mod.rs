@@ -1,8 +1,8 @@
-//! What tasks have used.
+//! Stores how much tasks have used, such as tokens or money.
 //!
-//! Usage reports share a transaction (`reports`). Each report adds rows for its task, and changes
-//! only the allowances and the budget that apply to the task. `sums` adds the rows up, page by
-//! page, when they are read. Stored bytes are counted in `tables::storage` instead.
+//! Many usage reports share one transaction (see `reports`). Each report adds rows for its task,
+//! and updates only the rule limits and the budget that apply to that task. `sums` adds up the rows
+//! when totals are requested. Stored bytes are counted in `tables::storage` instead.
 
 mod pages;
 mod reports;
@@ -35,9 +35,9 @@ impl UsageStore for SqlStore {
         let statements = |locks| {
             let reports = reports.clone();
             let cache = self.rules.clone();
-            let count: Transaction<Vec<StoreResult<Verdict>>> =
+            let record: Transaction<Vec<StoreResult<Verdict>>> =
                 transaction!(|sql| reports::count(sql, &cache, &reports, locks, now).await);
-            count.statements
+            record.statements
         };
 
         let execution: Execution<'_> = match &self.database {

@@ -1,5 +1,5 @@
-//! Divides the rows that a sum needs into pages, so that no statement takes longer as the history
-//! grows.
+//! Divides the rows of `task_usage` that a usage query must add up into pages of bounded size, so
+//! that no single statement gets slower as the history grows.
 
 use muster_actors::ports::store::StoreResult;
 use muster_protocol::base::ids::{ConversationId, TaskId};
@@ -14,19 +14,27 @@ use crate::tables::tasks::selection::{self, Bind};
 const PAGE_ROWS: usize = 10_000;
 const PAGE_TASKS: usize = 1_000;
 
+/// The id of a user, or of an agent that has no user.
 type Owner = [u8; 16];
 
-/// Rows of `task_usage`.
+/// A set of rows of `task_usage` that one statement adds up.
 #[derive(Clone)]
 pub enum Page {
-    /// One owner's rows, from one time to before another.
-    Period(Owner, i64, i64),
-    /// The rows of all owners between two others.
-    Owners(Owner, Owner),
+    /// One owner's rows in a time range.
+    Period {
+        owner: Owner,
+        from_ms: i64,
+        before_ms: i64,
+    },
+    /// The rows of all owners whose ids lie strictly between two ids.
+    Owners {
+        after: Owner,
+        before: Owner,
+    },
     Tasks(Vec<TaskId>),
 }
 
-/// The owner and the period that a sum is about.
+/// The owner and time range that a usage query covers. Without an owner, it covers all owners.
 #[derive(Clone, Copy)]
 pub struct Scope {
     owner: Option<Owner>,
@@ -61,16 +69,20 @@ impl Scope {
         )
     }
 
-    /// The condition that the row `u` is in this scope and on this page.
+    /// Returns the SQL condition that the row with the alias `u` is in this scope and on this page.
     pub fn condition_for(self, page: &Page, bind: Bind<'_>) -> String {
         match *page {
-            Page::Period(owner, from_ms, before_ms) => Self {
+            Page::Period {
+                owner,
+                from_ms,
+                before_ms,
+            } => Self {
                 owner: Some(owner),
                 from_ms,
                 before_ms,
             }
             .condition(bind),
-            Page::Owners(after, before) => {
+            Page::Owners { after, before } => {
                 format!(
                     "u.owner > {} AND u.owner < {} AND {}",
                     bind(after.into()),
@@ -78,7 +90,8 @@ impl Scope {
                     self.condition(bind)
                 )
             }
-            // The CASE keeps a planner from choosing the index by owner.
+            // The `CASE` stops the planner from using the index on the owner instead of the one on
+            // the task.
             Page::Tasks(ref tasks) => format!(
                 "u.task = ANY({}) AND CASE WHEN {} THEN 1 END = 1",
                 bind(Value::ids(tasks.iter().copied())),
@@ -87,15 +100,16 @@ impl Scope {
         }
     }
 
-    /// The time of the owner's row that follows so many others.
+    /// Skips the owner's first `offset` rows in this time range, and returns the time of the next
+    /// row.
     async fn time_after(
         self,
         sql: &Sql<'_>,
         owner: Owner,
-        rows: usize,
+        offset: usize,
     ) -> Result<Option<i64>, Failure> {
         let query = format!(
-            "SELECT at FROM task_usage WHERE owner = ?1 AND at >= ?2 AND at < ?3 ORDER BY owner, at LIMIT 1 OFFSET {rows}"
+            "SELECT at FROM task_usage WHERE owner = ?1 AND at >= ?2 AND at < ?3 ORDER BY owner, at LIMIT 1 OFFSET {offset}"
         );
         sql.optional(
             &query,
@@ -105,7 +119,8 @@ impl Scope {
         .await
     }
 
-    /// The tasks with one of the selected tags, if those are fewer than the scope's rows.
+    /// Returns all tasks that have one of the selected tags, if that tag is rare. Returns `None` if
+    /// it is cheaper to read the scope's rows by time.
     async fn few_tasks(
         self,
         sql: &Sql<'_>,
@@ -114,19 +129,19 @@ impl Scope {
         let queries: Vec<_> = selection::tags_of(selection)
             .filter_map(tagged_tasks)
             .collect();
-        for most in [PAGE_TASKS, 10 * PAGE_TASKS, 100 * PAGE_TASKS] {
+        for limit in [PAGE_TASKS, 10 * PAGE_TASKS, 100 * PAGE_TASKS] {
             for (query, value) in &queries {
-                let query = format!("{query} LIMIT {most}");
+                let query = format!("{query} LIMIT {limit}");
                 let tasks = sql
                     .many(&query, std::slice::from_ref(value), |row| row.take())
                     .await?;
-                if tasks.len() < most {
+                if tasks.len() < limit {
                     return Ok(Some(tasks));
                 }
             }
 
             if let Some(owner) = self.owner
-                && self.time_after(sql, owner, 10 * most).await?.is_none()
+                && self.time_after(sql, owner, 10 * limit).await?.is_none()
             {
                 break;
             }
@@ -135,6 +150,7 @@ impl Scope {
         Ok(None)
     }
 
+    /// Returns pages that together contain all of the scope's rows that can match the selection.
     pub async fn pages(self, store: &SqlStore, selection: Selection) -> StoreResult<Vec<Page>> {
         let has_tags = selection::tags_of(&selection).any(|tag| tagged_tasks(tag).is_some());
         if has_tags
@@ -149,26 +165,35 @@ impl Scope {
         }
 
         let mut pages = Vec::new();
-        // Under the lowest id, earlier releases stored what the workers of other owners reported.
-        let mut next = Some(self.owner.unwrap_or_default());
-        while let Some(owner) = next.take() {
-            let mut rest = self;
-            while rest.from_ms < rest.before_ms {
+        // A query for all owners starts at the all-zero id. Earlier releases used that id for the
+        // usage that another owner's workers reported.
+        let mut next_owner = Some(self.owner.unwrap_or_default());
+        while let Some(owner) = next_owner.take() {
+            let mut remaining = self;
+            while remaining.from_ms < remaining.before_ms {
                 let last_ms = store
-                    .read_scan(transaction!(|sql| rest
+                    .read_scan(transaction!(|sql| remaining
                         .time_after(sql, owner, PAGE_ROWS)
                         .await))
                     .await?;
-                let before_ms = last_ms.map_or(rest.before_ms, |ms| ms + 1);
-                pages.push(Page::Period(owner, rest.from_ms, before_ms));
-                rest.from_ms = before_ms;
+                let before_ms = last_ms.map_or(remaining.before_ms, |ms| ms + 1);
+                pages.push(Page::Period {
+                    owner,
+                    from_ms: remaining.from_ms,
+                    before_ms,
+                });
+                remaining.from_ms = before_ms;
             }
 
+            // The following owners that have few rows share one page.
             if self.owner.is_none() {
-                next = store
+                next_owner = store
                     .read_scan(transaction!(|sql| owner_after_page(sql, owner).await))
                     .await?;
-                pages.push(Page::Owners(owner, next.unwrap_or([0xFF; 16])));
+                pages.push(Page::Owners {
+                    after: owner,
+                    before: next_owner.unwrap_or([0xFF; 16]),
+                });
             }
         }
 
@@ -176,7 +201,8 @@ impl Scope {
     }
 }
 
-/// The query for all tasks with a tag, and its parameter. A capability usually has too many.
+/// Returns the query for all tasks with a tag, and its parameter. Returns `None` for a capability,
+/// which usually has too many tasks.
 fn tagged_tasks((name, value): (&str, &str)) -> Option<(&'static str, Value<'static>)> {
     Some(match name {
         tags::CAPABILITY => return None,
@@ -195,7 +221,7 @@ fn tagged_tasks((name, value): (&str, &str)) -> Option<(&'static str, Value<'sta
     })
 }
 
-/// The first owner whose rows do not all fit on a page that begins behind `after`.
+/// Returns the first owner whose rows do not all fit on a page that starts after the owner `after`.
 async fn owner_after_page(sql: &Sql<'_>, after: Owner) -> Result<Option<Owner>, Failure> {
     let query = format!(
         "SELECT owner FROM task_usage WHERE owner > ?1 ORDER BY owner LIMIT 1 OFFSET {PAGE_ROWS}"

@@ -1,5 +1,8 @@
-//! Counts many reports in one transaction: for their tasks, their budgets and their rules. It locks
-//! the tasks, then the allowances, and then the budgets.
+//! Records many usage reports in one transaction. A report says how much a task has used of some
+//! meters, such as `tokens`. The amounts count for the task, for the budget that covers the task,
+//! and for the limit counters of the rules that match it.
+//!
+//! The transaction locks the tasks, then the limit counters, and then the budgets.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
@@ -32,18 +35,20 @@ const BUDGETS: SharedRows = SharedRows {
     condition: "true",
 };
 
-/// A task, and the hash of a report's id.
+/// Identifies a report by its task and the hash of its id, so that a resent report counts only
+/// once.
 type ReportKey = (TaskId, [u8; 16]);
 
 fn key_of(reported: &Reported) -> ReportKey {
     (reported.task, hash_of(&reported.report.id))
 }
 
-/// The tasks that a transaction has locked, so that they are not deleted before their new rows can
-/// be seen.
+/// The tasks that the transaction has locked. The locks prevent a task from being deleted before
+/// its new usage rows are committed.
 #[derive(Default)]
 struct Tasks {
     found: HashMap<TaskId, Task>,
+    /// The ids of the tasks that were skipped because another transaction has locked them.
     busy: HashSet<[u8; 16]>,
 }
 
@@ -93,10 +98,11 @@ impl Tasks {
     }
 }
 
-/// A report with all that it counts against.
+/// A report together with the budget and the limits that it counts against.
 struct Charge<'a> {
     reported: &'a Reported,
     task: &'a Task,
+    /// The task whose budget covers the reported usage.
     root: Option<&'a Task>,
     needs: Vec<Need<'a>>,
 }
@@ -113,20 +119,22 @@ impl<'a> Charge<'a> {
             Some(Err(StoreError::NotFound)) => None,
             root => root.transpose()?,
         };
-        let needs = match reported.report.foreign_owner {
+
+        let limits = match reported.report.foreign_owner {
             Some(seller) => rules.needs_of_seller(UserId::from_bytes(seller), task, now),
             None => rules.needs(task, now),
         };
-        let mut needs = needs.unwrap_or_default();
-        needs.retain(|need| matches!(need.bound, Bound::Use(_)));
+        let mut limits = limits.unwrap_or_default();
+        limits.retain(|limit| matches!(limit.bound, Bound::Use(_)));
         Ok(Self {
             reported,
             task,
             root,
-            needs,
+            needs: limits,
         })
     }
 
+    /// Returns the meters that the budget limits, each with the id of the task that has the budget.
     fn meters(&self) -> impl Iterator<Item = (TaskId, &'a str)> {
         self.root.into_iter().flat_map(|root| {
             root.budget()
@@ -137,7 +145,8 @@ impl<'a> Charge<'a> {
     }
 }
 
-/// What is counted so far. Each report sees those before it.
+/// The running totals. They are updated after each report, so a report sees the effect of earlier
+/// ones.
 #[derive(Clone, Default)]
 struct Counters {
     allowances: BTreeMap<AllowanceId, AllowanceRow>,
@@ -146,14 +155,15 @@ struct Counters {
 }
 
 impl Counters {
-    /// Also returns whether the report was counted for the first time.
-    fn decide(&mut self, charge: &Charge<'_>, now: Timestamp) -> (Verdict, bool) {
+    /// Applies a report to the totals. Returns the verdict for the worker, and whether the report
+    /// was counted for the first time.
+    fn decide(&mut self, report: &Charge<'_>, now: Timestamp) -> (Verdict, bool) {
         let Charge {
             reported,
             task,
             root,
             needs,
-        } = charge;
+        } = report;
 
         let mut metered = Vec::new();
         for need in needs {
@@ -172,10 +182,10 @@ impl Counters {
             root: root.clone(),
             used: self.budgets.remove(&root.id).unwrap_or_default(),
         });
-        let is_known = self.known.contains(&key_of(reported));
+        let is_duplicate = self.known.contains(&key_of(reported));
         let verdict = reported
             .report
-            .decide(task, is_known, &mut metered, tree.as_mut(), now);
+            .decide(task, is_duplicate, &mut metered, tree.as_mut(), now);
 
         for Metered { need, state } in metered {
             self.allowances
@@ -191,7 +201,8 @@ impl Counters {
     }
 }
 
-/// A report fails with `Locked` if it was left out.
+/// Records the reports, and returns a result for each. A report that was skipped because of another
+/// transaction's lock gets the error `Locked`.
 pub async fn count(
     sql: &Sql<'_>,
     cache: &RuleCache,
@@ -205,44 +216,54 @@ pub async fn count(
         reports.iter().map(|reported| reported.task).collect(),
         locks,
     );
-    let (rules, (), known) = try_join3(cache.refresh(sql), locking, known(sql, reports)).await?;
-    let roots = reports
+    let (rules, (), recorded_keys) =
+        try_join3(cache.refresh(sql), locking, known(sql, reports)).await?;
+
+    let budget_task_ids = reports
         .iter()
         .filter_map(|reported| tasks.budget_root(reported))
         .collect();
-    tasks.lock(sql, roots, locks).await?;
-    let mut charges: Vec<_> = reports
+    tasks.lock(sql, budget_task_ids, locks).await?;
+
+    let mut resolved_reports: Vec<_> = reports
         .iter()
         .map(|reported| Charge::of(reported, &tasks, &rules, now))
         .collect();
 
-    let mut allowances = Allowances::new(rules.version, now);
+    let mut limit_counters = Allowances::new(rules.version, now);
     if locks == Locks::Skip {
-        Box::pin(skip_busy(sql, &mut charges)).await?;
-    }
-    let mut stored = Counters {
-        known,
-        ..Counters::default()
-    };
-    if charges
-        .iter()
-        .flatten()
-        .any(|charge| charge.root.is_some() || !charge.needs.is_empty())
-    {
-        stored = Box::pin(lock_counters(sql, reports, &charges, &mut allowances)).await?;
+        Box::pin(skip_busy(sql, &mut resolved_reports)).await?;
     }
 
-    let mut counters = stored.clone();
+    let mut stored_totals = Counters {
+        known: recorded_keys,
+        ..Counters::default()
+    };
+    let affects_counters = resolved_reports
+        .iter()
+        .flatten()
+        .any(|resolved| resolved.root.is_some() || !resolved.needs.is_empty());
+    if affects_counters {
+        stored_totals = Box::pin(lock_counters(
+            sql,
+            reports,
+            &resolved_reports,
+            &mut limit_counters,
+        ))
+        .await?;
+    }
+
+    let mut totals = stored_totals.clone();
     let mut verdicts = Vec::new();
     let mut rows = Vec::new();
-    for charge in charges {
-        verdicts.push(charge.map(|charge| {
-            let (verdict, is_new) = counters.decide(&charge, now);
-            let Reported { report, .. } = charge.reported;
-            let (task, key) = key_of(charge.reported);
+    for resolved in resolved_reports {
+        verdicts.push(resolved.map(|resolved| {
+            let (verdict, is_new) = totals.decide(&resolved, now);
+            let Reported { report, .. } = resolved.reported;
+            let (task, key) = key_of(resolved.reported);
             let owner = report
                 .foreign_owner
-                .unwrap_or_else(|| owner_of(charge.task));
+                .unwrap_or_else(|| owner_of(resolved.task));
             let row = |(meter, amount)| {
                 Vec::from(values![
                     task,
@@ -254,15 +275,18 @@ pub async fn count(
                     now
                 ])
             };
-            rows.extend(report.amounts.iter().filter(|_| is_new).map(row));
+            if is_new {
+                rows.extend(report.amounts.iter().map(row));
+            }
             verdict
         }));
     }
-    write(sql, rows, &stored, counters, &allowances)
-        .await
-        .map(|()| verdicts)
+
+    write(sql, rows, &stored_totals, totals, &limit_counters).await?;
+    Ok(verdicts)
 }
 
+/// Returns the keys of the reports that are already stored.
 async fn known(sql: &Sql<'_>, reports: &[Reported]) -> Result<HashSet<ReportKey>, Failure> {
     let keys: Vec<_> = reports
         .iter()
@@ -277,56 +301,66 @@ async fn known(sql: &Sql<'_>, reports: &[Reported]) -> Result<HashSet<ReportKey>
         .collect())
 }
 
-fn needed(charges: &[StoreResult<Charge<'_>>]) -> Vec<(AllowanceId, UserId)> {
-    charges
+fn needed(reports: &[StoreResult<Charge<'_>>]) -> Vec<(AllowanceId, UserId)> {
+    reports
         .iter()
         .flatten()
-        .flat_map(|charge| &charge.needs)
-        .map(|need| (need.allowance, need.owner))
+        .flat_map(|report| &report.needs)
+        .map(|limit| (limit.allowance, limit.owner))
         .collect()
 }
 
-async fn skip_busy(sql: &Sql<'_>, charges: &mut [StoreResult<Charge<'_>>]) -> Result<(), Failure> {
-    let roots = charges
+/// Fails the reports that need a limit counter or budget which a long-running transaction has
+/// locked.
+async fn skip_busy(sql: &Sql<'_>, reports: &mut [StoreResult<Charge<'_>>]) -> Result<(), Failure> {
+    let roots = reports
         .iter()
         .flatten()
-        .filter_map(|charge| Some(*charge.root?.id.as_bytes()))
+        .filter_map(|report| Some(*report.root?.id.as_bytes()))
         .collect();
-    let busy = SHARED_ROWS
-        .stalled(sql, needed(charges).into_iter().map(|(id, _)| id).collect())
+    let busy_counters = SHARED_ROWS
+        .stalled(sql, needed(reports).into_iter().map(|(id, _)| id).collect())
         .await?;
-    let busy_roots = BUDGETS.stalled(sql, roots).await?;
-    let is_busy = |charge: &Charge<'_>| {
-        charge
+    let busy_budgets = BUDGETS.stalled(sql, roots).await?;
+    let is_busy = |report: &Charge<'_>| {
+        report
             .needs
             .iter()
-            .any(|need| busy.contains(&need.allowance))
-            || charge
+            .any(|limit| busy_counters.contains(&limit.allowance))
+            || report
                 .root
-                .is_some_and(|root| busy_roots.contains(root.id.as_bytes()))
+                .is_some_and(|root| busy_budgets.contains(root.id.as_bytes()))
     };
 
-    for charge in charges
+    for report in reports
         .iter_mut()
-        .filter(|charge| charge.as_ref().is_ok_and(is_busy))
+        .filter(|report| report.as_ref().is_ok_and(is_busy))
     {
-        *charge = Err(StoreError::Locked);
+        *report = Err(StoreError::Locked);
     }
 
     Ok(())
 }
 
-/// The known reports are read once more, since another node may have counted a repeated one while
-/// it held these locks.
+/// Locks and reads the limit counters and budgets. The stored report keys are read again, because
+/// another node may have recorded a resent report while this transaction waited for the locks.
 async fn lock_counters(
     sql: &Sql<'_>,
     reports: &[Reported],
-    charges: &[StoreResult<Charge<'_>>],
-    allowances: &mut Allowances,
+    resolved_reports: &[StoreResult<Charge<'_>>],
+    limit_counters: &mut Allowances,
 ) -> Result<Counters, Failure> {
-    let ids: BTreeSet<_> = needed(charges).into_iter().map(|(id, _)| id).collect();
-    allowances.lock(sql, needed(charges)).await?;
-    let meters: BTreeSet<_> = charges.iter().flatten().flat_map(Charge::meters).collect();
+    let ids: BTreeSet<_> = needed(resolved_reports)
+        .into_iter()
+        .map(|(id, _)| id)
+        .collect();
+    limit_counters.lock(sql, needed(resolved_reports)).await?;
+
+    let meters: BTreeSet<_> = resolved_reports
+        .iter()
+        .flatten()
+        .flat_map(Charge::meters)
+        .collect();
     let meters: Vec<_> = meters
         .into_iter()
         .map(|(root, meter)| Vec::from(values![root, meter]))
@@ -335,52 +369,53 @@ async fn lock_counters(
     let lock = "INSERT INTO budget_usage (task, meter, amount) VALUES (?1, ?2, 0)
         ON CONFLICT (task, meter) DO UPDATE SET amount = budget_usage.amount WHERE false";
     sql.defer_each(lock, &meters).await?;
-    let of_budgets =
+
+    let budget_query =
         "SELECT task, meter, amount FROM budget_usage WHERE task IN (?1) AND meter = ?2";
-    let used = sql.each_returning(of_budgets, &meters, |row| {
+    let used = sql.each_returning(budget_query, &meters, |row| {
         Ok((row.take()?, row.take()?, row.take()?))
     });
-    let (found, used, known) = try_join3(
-        allowances.read(sql, ids.into_iter().collect()),
+    let (found, used, recorded_keys) = try_join3(
+        limit_counters.read(sql, ids.into_iter().collect()),
         used,
         known(sql, reports),
     )
     .await?;
 
-    let allowances = found
+    let counter_rows = found
         .into_iter()
         .filter_map(|(id, stored)| Some((id, stored.row?)))
         .collect();
-    let mut counters = Counters {
-        allowances,
+    let mut totals = Counters {
+        allowances: counter_rows,
         budgets: BTreeMap::new(),
-        known,
+        known: recorded_keys,
     };
 
     for (root, meter, amount) in used {
-        counters.budgets.entry(root).or_default().add(meter, amount);
+        totals.budgets.entry(root).or_default().add(meter, amount);
     }
-    Ok(counters)
+    Ok(totals)
 }
 
 async fn write(
     sql: &Sql<'_>,
     rows: Vec<Vec<Value<'_>>>,
-    stored: &Counters,
-    counters: Counters,
-    allowances: &Allowances,
+    stored_totals: &Counters,
+    totals: Counters,
+    limit_counters: &Allowances,
 ) -> Result<(), Failure> {
     let mut writes = Writes::default();
     let insert = "INSERT INTO task_usage (task, report, meter, amount, step, owner, at) VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7)
         ON CONFLICT DO NOTHING";
     writes.add(insert, rows);
-    let changed = counters
+
+    // The due time stays as it is, because a later queue transaction recomputes it. A usage
+    // counter never counts running tasks, so its number of claims is zero.
+    let changed_counters: Vec<_> = totals
         .allowances
         .into_iter()
-        .filter(|(id, row)| stored.allowances.get(id) != Some(row));
-
-    // A later batch of the queues sets the time anew. Claims are counted only in other allowances.
-    let changed: Vec<_> = changed
+        .filter(|(id, row)| stored_totals.allowances.get(id) != Some(row))
         .map(|(id, row)| {
             (
                 id,
@@ -391,15 +426,15 @@ async fn write(
             )
         })
         .collect();
+    limit_counters.write(&changed_counters, &mut writes);
 
-    allowances.write(&changed, &mut writes);
-    let changed = counters
+    let changed_budgets = totals
         .budgets
         .iter()
-        .filter(|(root, used)| stored.budgets.get(root) != Some(used));
+        .filter(|(root, used)| stored_totals.budgets.get(root) != Some(used));
     writes.add(
         "UPDATE budget_usage SET amount = ?3 WHERE task IN (?1) AND meter = ?2",
-        changed.flat_map(|(root, used)| {
+        changed_budgets.flat_map(|(root, used)| {
             used.iter()
                 .map(|(meter, amount)| Vec::from(values![*root, meter, amount]))
         }),

@@ -1,4 +1,5 @@
-//! Adds usage up when it is read, so that no report writes a row which other tasks share.
+//! Adds up usage rows on request. Totals are not stored, because every report would then have to
+//! update a row that many tasks share.
 
 use std::collections::BTreeMap;
 
@@ -16,7 +17,8 @@ use crate::sql::{Dialect, Failure, Row, Sql, Value, transaction, values};
 use crate::tables::tasks::selection;
 
 const SUMS_MAX: usize = 100_000;
-/// In whole units and millionths, since a database refuses a sum that overflows.
+/// Sums an amount as two columns, the full units and the millionths, because the databases reject a
+/// sum that overflows.
 const SUM: &str = "sum(amount / 1000000)::bigint, sum(amount % 1000000)::bigint";
 
 fn read_sum(row: &mut Row<'_>) -> Result<i64, Failure> {
@@ -27,7 +29,7 @@ fn read_sum(row: &mut Row<'_>) -> Result<i64, Failure> {
 }
 
 pub async fn of_task(sql: &Sql<'_>, task: TaskId, with_tree: bool) -> Result<TaskUsage, Failure> {
-    let by_step =
+    let query =
         format!("SELECT step, meter, {SUM} FROM task_usage WHERE task = ?1 GROUP BY step, meter");
     let read = |row: &mut Row<'_>| {
         Ok((
@@ -38,15 +40,11 @@ pub async fn of_task(sql: &Sql<'_>, task: TaskId, with_tree: bool) -> Result<Tas
     };
 
     let mut usage = TaskUsage::default();
-    for (step, meter, amount) in sql.many(&by_step, &values![task], read).await? {
+    for (step, meter, amount) in sql.many(&query, &values![task], read).await? {
         usage.own.add(meter.clone(), amount);
-        step.into_iter().for_each(|step| {
-            usage
-                .steps
-                .entry(step)
-                .or_default()
-                .add(meter.clone(), amount)
-        });
+        if let Some(step) = step {
+            usage.steps.entry(step).or_default().add(meter, amount);
+        }
     }
 
     usage.tree = if with_tree {
@@ -57,8 +55,9 @@ pub async fn of_task(sql: &Sql<'_>, task: TaskId, with_tree: bool) -> Result<Tas
     Ok(usage)
 }
 
-/// What the tasks that meet a condition on `?1` have used, with their descendants of the same
-/// owner. What another owner has used for a descendant with a price is left out.
+/// Sums the usage of the tasks that meet the SQL condition `roots`, in which `?1` is `value`, and
+/// of their descendants with the same owner. If a descendant has a price, the seller's own usage
+/// for it is excluded.
 pub async fn of_trees(sql: &Sql<'_>, roots: &str, value: Value<'_>) -> Result<Amounts, Failure> {
     let query = format!(
         "WITH RECURSIVE tree (id, owner, price) AS (
@@ -77,7 +76,8 @@ pub async fn of_trees(sql: &Sql<'_>, roots: &str, value: Value<'_>) -> Result<Am
         .collect())
 }
 
-/// The sum of one meter for one interval, and one value of a column of `tasks`.
+/// The sum of one meter for one time interval and one value of the grouping tag. Depending on the
+/// tag, that value is in `text`, `conversation` or `tags`.
 struct Group {
     at: i64,
     meter: String,
@@ -104,12 +104,12 @@ async fn of_page(
     page: &Page,
     query: &UsageQuery,
 ) -> Result<Vec<Group>, Failure> {
-    let mut bound = Vec::new();
+    let mut params = Vec::new();
     let mut bind = |value| {
-        bound.push(value);
-        format!("?{}", bound.len())
+        params.push(value);
+        format!("?{}", params.len())
     };
-    let rows = scope.condition_for(page, &mut bind);
+    let page_condition = scope.condition_for(page, &mut bind);
     let selection = Selection {
         created_after: None,
         created_before: None,
@@ -117,26 +117,28 @@ async fn of_page(
     };
 
     let mut conditions = selection::conditions("t", &selection, &mut bind);
-    // A buyer's tags must not add to the sums of the seller's own customers. The operator sums by
-    // the buyer's.
-    let has_tags = if scope.has_one_owner() {
+
+    // A task's tags are chosen by its buyer. They must not apply to the seller's usage, which would
+    // mix up the buyer's customers with the seller's. A query for all owners does use the buyer's
+    // tags.
+    let tags_apply = if scope.has_one_owner() {
         "u.owner = coalesce(t.client_owner, t.client)"
     } else {
         "true"
     };
-    conditions.extend(
-        selection
-            .tags
-            .iter()
-            .any(|(name, _)| name != tags::CAPABILITY)
-            .then(|| has_tags.to_owned()),
-    );
+    let filters_by_tag = selection
+        .tags
+        .iter()
+        .any(|(name, _)| name != tags::CAPABILITY);
+    if filters_by_tag {
+        conditions.push(tags_apply.to_owned());
+    }
 
     let conditions: String = conditions
         .iter()
         .flat_map(|condition| [" AND ", condition])
         .collect();
-    let tag = |column: &str| format!("CASE WHEN {has_tags} THEN t.{column} END");
+    let tag = |column: &str| format!("CASE WHEN {tags_apply} THEN t.{column} END");
     let columns = match query.per.as_deref() {
         None => "NULL::text, NULL::uuid, NULL::bytea".to_owned(),
         Some(tags::CAPABILITY) => "t.capability, NULL::uuid, NULL::bytea".to_owned(),
@@ -146,7 +148,7 @@ async fn of_page(
     };
 
     // Each task is looked up by its key. A join could read all tasks for every page.
-    let task = match sql.dialect() {
+    let task_join = match sql.dialect() {
         Dialect::Sqlite => "tasks t ON t.id = u.task",
         Dialect::Postgres => "LATERAL (SELECT * FROM tasks WHERE id = u.task LIMIT 1) t",
     };
@@ -154,25 +156,28 @@ async fn of_page(
         format!("u.at / {0} * {0}", every.ms())
     });
     let select = format!(
-        "SELECT {interval}, u.meter, {SUM}, {columns} FROM task_usage u CROSS JOIN {task}
-         WHERE {rows}{conditions} GROUP BY 1, 2, 5, 6, 7"
+        "SELECT {interval}, u.meter, {SUM}, {columns} FROM task_usage u CROSS JOIN {task_join}
+         WHERE {page_condition}{conditions} GROUP BY 1, 2, 5, 6, 7"
     );
-    sql.many(&select, &bound, read_group).await
+    sql.many(&select, &params, read_group).await
 }
 
-/// Each page is a read of its own, so that other scans get their turn.
+/// Answers a usage query for one owner, or for all owners. Each page is a separate read, so that
+/// other slow queries can run in between.
 pub async fn of_owner(
     store: &SqlStore,
-    only: Option<[u8; 16]>,
+    owner: Option<[u8; 16]>,
     query: UsageQuery,
 ) -> StoreResult<Vec<UsageSum>> {
-    let scope = Scope::new(only, &query.selection);
-    let per = query.per.clone().unwrap_or_default();
+    let scope = Scope::new(owner, &query.selection);
+    let grouping_tag = query.per.clone().unwrap_or_default();
     let mut sums: BTreeMap<(i64, Option<String>), Amounts> = BTreeMap::new();
     for page in scope.pages(store, query.selection.clone()).await? {
-        let asked = query.clone();
+        let page_query = query.clone();
         let groups = store
-            .read_scan(transaction!(|sql| of_page(sql, scope, &page, &asked).await))
+            .read_scan(transaction!(
+                |sql| of_page(sql, scope, &page, &page_query).await
+            ))
             .await?;
 
         for Group {
@@ -184,10 +189,10 @@ pub async fn of_owner(
             tags,
         } in groups
         {
-            let text = text.map(|text| tags::comparable(&per, &text).into_owned());
+            let text = text.map(|text| tags::comparable(&grouping_tag, &text).into_owned());
             let value = text
                 .or(conversation.map(|id| id.to_string()))
-                .or(tags.get(&per).map(str::to_owned));
+                .or(tags.get(&grouping_tag).map(str::to_owned));
             sums.entry((at, value)).or_default().add(meter, amount);
         }
 

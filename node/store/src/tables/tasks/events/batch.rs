@@ -1,5 +1,5 @@
-//! What a batch reads and writes of events. It reads them after it has locked their tasks, and so
-//! misses none.
+//! Reads and writes external events for a batch (one transaction that changes many tasks). The
+//! batch reads the events after locking their tasks, so it cannot miss a concurrent event.
 
 use std::collections::HashMap;
 
@@ -14,8 +14,8 @@ use muster_protocol::tasks::lifecycle::job::Job;
 use crate::sql::{Failure, Row, Sql, Value, values};
 use crate::tables::tasks::retries;
 
-/// The inboxes of the tasks that the batch brings an event to, or parks for one. Any other batch
-/// costs no statement.
+/// Reads a summary of the stored events of each task that receives an event in this batch, or
+/// starts to wait for one. Runs no statement if there is no such task.
 pub async fn read(
     sql: &Sql<'_>,
     batch: &Batch,
@@ -23,11 +23,11 @@ pub async fn read(
 ) -> Result<HashMap<TaskId, Inbox>, Failure> {
     let mut inboxes: HashMap<TaskId, Inbox> = HashMap::new();
     let mut recipients = Vec::new();
-    let mut keys = Vec::new();
+    let mut idempotency_keys = Vec::new();
     for (task, event) in &batch.events {
-        if let Event::Deliver(new) = event {
+        if let Event::Deliver(new_event) = event {
             recipients.push(*task);
-            keys.extend(new.key);
+            idempotency_keys.extend(new_event.key);
         } else if let Some(awaited) = event.awaited_events() {
             let newest = newest_by_name(sql, *task, awaited).await?;
             inboxes.entry(*task).or_default().by_name.extend(newest);
@@ -38,23 +38,29 @@ pub async fn read(
         return Ok(inboxes);
     }
 
-    let asked = [Value::ids(recipients.iter().copied()), Value::Ids(keys)];
-    let last = "SELECT id, coalesce((SELECT max(number) FROM task_events WHERE task = tasks.id), 0) FROM tasks WHERE id = ANY(?1)";
-    let last: Vec<(TaskId, u32)> = sql
-        .many(last, &asked[..1], |row| Ok((row.take()?, row.take()?)))
+    let params = [
+        Value::ids(recipients.iter().copied()),
+        Value::Ids(idempotency_keys),
+    ];
+    let last_number_query = "SELECT id, coalesce((SELECT max(number) FROM task_events WHERE task = tasks.id), 0) FROM tasks WHERE id = ANY(?1)";
+    let last_numbers: Vec<(TaskId, u32)> = sql
+        .many(last_number_query, &params[..1], |row| {
+            Ok((row.take()?, row.take()?))
+        })
         .await?;
 
-    for (task, last) in last {
-        inboxes.entry(task).or_default().last = last;
+    for (task, last_number) in last_numbers {
+        inboxes.entry(task).or_default().last = last_number;
     }
 
-    let known = "SELECT task, key, number FROM task_events WHERE task = ANY(?1) AND key = ANY(?2) AND key IS NOT NULL";
+    let keys_query = "SELECT task, key, number FROM task_events WHERE task = ANY(?1) AND key = ANY(?2) AND key IS NOT NULL";
     let read = |row: &mut Row<'_>| Ok((row.take()?, row.take()?, row.take()?));
-    let known: Vec<(TaskId, EventKey, u32)> = sql.many(known, &asked, read).await?;
-    for (task, key, number) in known {
+    let used_keys: Vec<(TaskId, EventKey, u32)> = sql.many(keys_query, &params, read).await?;
+    for (task, key, number) in used_keys {
         inboxes.entry(task).or_default().by_key.insert(key, number);
     }
 
+    // An event for an ended task is meant for that task's retry, if there is one.
     for job in jobs {
         if job.work.status().is_final() && recipients.contains(&job.id) {
             let retry = retries::current(sql, job.id).await?;
@@ -65,17 +71,18 @@ pub async fn read(
     Ok(inboxes)
 }
 
+/// Returns the number of the task's newest event for each awaited name.
 async fn newest_by_name(
     sql: &Sql<'_>,
     task: TaskId,
     awaited: &AwaitedEvents,
 ) -> Result<Vec<(String, u32)>, Failure> {
     let query = "SELECT name, max(number) FROM task_events WHERE task = ?1 AND name = ANY(?2) AND body IS NOT NULL AND withheld_from IS NULL GROUP BY name";
-    let asked = [
+    let params = [
         task.into(),
         Value::Texts(awaited.keys().map(String::as_str).collect()),
     ];
-    sql.many(query, &asked, |row| Ok((row.take()?, row.take()?)))
+    sql.many(query, &params, |row| Ok((row.take()?, row.take()?)))
         .await
 }
 

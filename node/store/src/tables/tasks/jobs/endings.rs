@@ -1,5 +1,8 @@
-//! Passes a task's end on to the rules that count it, to the message that it has handled, and to
-//! the negotiations and votes that it has waited for.
+//! Updates the rows in other tables that depend on a task being open, when the task ends:
+//!
+//! * Its waits for negotiations and votes (`deal_waits`) become due.
+//! * It no longer counts against limits on open tasks.
+//! * If it was created to handle a message, the message gets its final status.
 
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::messages::handling;

@@ -1,4 +1,12 @@
-//! The table `work`: one entry for each queued job that is open.
+//! Reads and writes the table `work`, which has one entry for each open job (a queued task or
+//! realtime message). Some of its columns need explaining:
+//!
+//! * `lane` identifies the queue, and `turn` is the job's position in that queue.
+//! * `party` is the fairness group, usually the client. The jobs of different groups are
+//!   interleaved.
+//! * `holder` is the server process to which the claiming worker is connected.
+//! * `phase` is `held` while the job waits for an earlier task, `parked` while its handler waits,
+//!   `limited` while a rule blocks it, and `in_review` while its price is still to be paid.
 
 use std::collections::HashMap;
 
@@ -12,7 +20,7 @@ use muster_protocol::tasks::lifecycle::state::{Hold, Phase};
 use crate::sql::{Failure, Row, Sql, Value, Writes, values};
 use crate::tables::tasks::damaged;
 
-/// What [`read`] takes, of the table under the name `w`.
+/// The columns that [`read_entry`] expects. The query must give the table the alias `w`.
 pub const COLUMNS: &str = "w.lane, w.turn, w.due_at, w.state";
 
 const INSERT: &str = "INSERT INTO work (id, lane, party, phase, available_at, turn, due_at, holder, state, version, owner, priority, message)
@@ -21,7 +29,7 @@ const INSERT: &str = "INSERT INTO work (id, lane, party, phase, available_at, tu
 const UPDATE: &str = "UPDATE work SET lane = ?2, party = ?3, phase = ?4, available_at = ?5, turn = ?6, due_at = ?7, holder = ?8,
     state = ?9, version = ?10 WHERE id IN (?1)";
 
-/// `None` if an outer join found no entry.
+/// Reads [`COLUMNS`]. Returns `None` if an outer join found no entry.
 pub fn read(row: &mut Row<'_>, job: TaskId) -> Result<Option<QueueEntry>, Failure> {
     let Some(lane) = row.take()? else {
         return Ok(None);
@@ -81,40 +89,41 @@ fn inserted(job: &Job, position: Option<i64>, owner: [u8; 16]) -> Vec<Value<'_>>
     row
 }
 
-/// Adds the writes that bring the jobs' entries up to date. `positions` has those of the newly
-/// queued.
+/// Adds the writes that bring the jobs' entries up to date. `positions` contains the positions of
+/// the newly queued jobs.
 pub fn write<'a>(
     jobs: &'a [Job],
     positions: &HashMap<TaskId, i64>,
     now: Timestamp,
     writes: &mut Writes<'a>,
 ) {
-    let mut new = Vec::new();
-    let mut changed = Vec::new();
-    let mut ended = Vec::new();
+    let mut inserts = Vec::new();
+    let mut updates = Vec::new();
+    let mut deletions = Vec::new();
     for job in jobs {
         let position = job.position().or_else(|| positions.get(&job.id).copied());
         match (&job.placement, job.work.phase) {
             (Placement::Direct, _) | (Placement::Absent { .. }, Phase::Ended(_)) => {}
-            (Placement::Absent { owner, .. }, _) => new.push(inserted(job, position, *owner)),
-            (Placement::Stored(_), Phase::Ended(_)) => ended.push(Vec::from(values![job.id])),
+            (Placement::Absent { owner, .. }, _) => inserts.push(inserted(job, position, *owner)),
+            (Placement::Stored(_), Phase::Ended(_)) => deletions.push(Vec::from(values![job.id])),
             (Placement::Stored(entry), _) => {
-                // An earlier time stays, so that a renewal changes no index.
-                let kept = entry.due_at.filter(|at| *at > now);
+                // An earlier due time that has not passed yet is kept, so that renewing a claim
+                // changes no index.
+                let future_due_at = entry.due_at.filter(|at| *at > now);
                 let due_at = job
                     .work
                     .due_at()
-                    .map(|due_at| kept.map_or(due_at, |at| at.min(due_at)));
+                    .map(|due_at| future_due_at.map_or(due_at, |at| at.min(due_at)));
                 if job.is_entry_stale() || due_at != entry.due_at {
-                    changed.push(updated(job, position, due_at));
+                    updates.push(updated(job, position, due_at));
                 }
             }
         }
     }
 
-    writes.add(INSERT, new);
-    writes.add(UPDATE, changed);
-    writes.add("DELETE FROM work WHERE id IN (?1)", ended);
+    writes.add(INSERT, inserts);
+    writes.add(UPDATE, updates);
+    writes.add("DELETE FROM work WHERE id IN (?1)", deletions);
 }
 
 /// Queues messages for consumer groups.

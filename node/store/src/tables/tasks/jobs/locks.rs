@@ -1,6 +1,13 @@
-//! Locks and reads jobs. Those asked for by id are waited for, in this order: conversations,
-//! streams, the roots of their trees, task, entry. Whoever holds a conversation or a root may then
-//! lock its other tasks in any order. Those that are looked for are skipped if they are locked.
+//! Locks and reads jobs. A job is a task or a realtime message, together with its queue entry in
+//! the table `work`. A lane is one queue, and `work.turn` is the position in it. A direct task is
+//! addressed to one agent and has no queue entry.
+//!
+//! When jobs are requested by id, the transaction waits for their locks. To avoid deadlocks, it
+//! locks conversations, streams, root tasks, the tasks themselves and their queue entries, in that
+//! order. A transaction that has locked a conversation or a root task may lock the tasks below it
+//! in any order.
+//!
+//! A search for available jobs never waits. It skips the jobs that are locked.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::LazyLock;
@@ -21,13 +28,14 @@ use crate::sql::{Dialect, Failure, Row, Sql, Value, values};
 use crate::tables::tasks::columns::{BRIEF, WITHOUT_INPUT, brief_if, read_task};
 use crate::tables::tasks::damaged;
 
-/// Selects the tasks that the providers `?1` work on. Under `Plans::ByKey`, ordering by provider
-/// rules out the index of all open tasks, which the planner prefers whenever its statistics show
-/// none.
+/// Selects the tasks that the providers `?1` are working on. PostgreSQL's planner prefers the index
+/// of all open tasks whenever its statistics show no open tasks. Under `Plans::ByKey`, ordering by
+/// provider rules that index out.
 pub const IN_PROGRESS: &str = "SELECT id FROM tasks INDEXED BY tasks_by_provider_status
     WHERE provider = ANY(?1) AND status = 'in_progress' ORDER BY provider";
 
-/// Follows a task's columns. Neither database reads a value for its length.
+/// The column that follows a task's columns in this file's queries. Both databases return the
+/// length without reading the value.
 const INPUT_BYTES: &str = "octet_length(input)";
 
 struct TaskRow {
@@ -81,7 +89,7 @@ impl EntryRow {
         sql.many(&query, values, read).await
     }
 
-    /// `None` if this is the entry of a task that is not among `tasks`.
+    /// Returns `None` if the entry belongs to a task that is missing from `tasks`.
     fn into_job(self, tasks: &mut HashMap<TaskId, TaskRow>) -> Option<Job> {
         match self.message {
             Some(message) => Some(damaged::mark(Job::of_message(self.id, message, self.entry))),
@@ -90,8 +98,9 @@ impl EntryRow {
     }
 }
 
-/// Selects the tasks `?1`, the inputs of those in `?2`, and where their streams end unless they are
-/// attached to a journal.
+/// Selects the tasks `?1`, with the small inputs of those in `?2`. The last column is the stream's
+/// last sequence number. It is null while the stream writes to a journal (a shared buffer for new
+/// chunks), because the stored number may then be out of date.
 static TASKS_BY_ID: LazyLock<String> = LazyLock::new(|| {
     format!(
         "SELECT {}, {INPUT_BYTES}, (SELECT CASE WHEN journal IS NULL THEN last_seq END FROM streams WHERE task = tasks.id FOR NO KEY UPDATE)
@@ -100,29 +109,33 @@ static TASKS_BY_ID: LazyLock<String> = LazyLock::new(|| {
     )
 });
 
-/// A condition that always holds. It takes the locks that precede those of the tasks `?1`, and the
-/// conversations `?3`.
+/// A condition that is always true, and is used only for its side effect. It locks the rows that
+/// precede the tasks `?1` in the lock order: their conversations (and the conversations `?3`),
+/// their streams and their root tasks.
 const EARLIER_LOCKS: &str = "0 <= (SELECT count(*) FROM (SELECT FROM conversations
         WHERE id = ANY(?3::uuid[] || ARRAY(SELECT conversation FROM tasks WHERE id = ANY(?1))) ORDER BY id FOR UPDATE) c)
     + (SELECT count(*) FROM (SELECT FROM streams WHERE task = ANY(?1) ORDER BY task FOR NO KEY UPDATE) s)
     + (SELECT count(*) FROM (SELECT FROM tasks
         WHERE id = ANY(ARRAY(SELECT coalesce(root, id) FROM tasks WHERE id = ANY(?1))) ORDER BY id FOR NO KEY UPDATE) r)";
 
-/// The jobs that a batch's events name.
+/// Locks and reads the jobs to which the events of a batch (a queue transaction) apply.
 pub async fn of_events(sql: &Sql<'_>, batch: &Batch) -> Result<Vec<Job>, Failure> {
     let events = &batch.events;
     if events.is_empty() {
         return Ok(Vec::new());
     }
 
-    let mut missing: HashSet<TaskId> = events.iter().map(|(id, _)| *id).collect();
-    let with_input = Value::ids(
+    let mut ids_without_entry: HashSet<TaskId> = events.iter().map(|(id, _)| *id).collect();
+    let ids_needing_input = Value::ids(
         events
             .iter()
             .filter(|(_, event)| !event.is_upkeep())
             .map(|(id, _)| *id),
     );
-    let mut values = vec![Value::ids(missing.iter().copied()), with_input];
+    let mut values = vec![
+        Value::ids(ids_without_entry.iter().copied()),
+        ids_needing_input,
+    ];
     let tables = match sql.dialect() {
         Dialect::Sqlite => format!("({}) t LEFT JOIN work w ON w.id = t.id", *TASKS_BY_ID),
         Dialect::Postgres => {
@@ -151,36 +164,41 @@ pub async fn of_events(sql: &Sql<'_>, batch: &Batch) -> Result<Vec<Job>, Failure
     };
 
     let mut jobs = Vec::new();
-    let mut without_entry = HashMap::new();
+    let mut tasks_without_entry = HashMap::new();
     for (row, entry) in sql.many(&lock, &values, read).await? {
         if entry.is_some() {
-            missing.remove(&row.task.id);
+            ids_without_entry.remove(&row.task.id);
             jobs.push(row.into_job(entry));
         } else {
-            without_entry.insert(row.task.id, row);
+            tasks_without_entry.insert(row.task.id, row);
         }
     }
 
-    if !missing.is_empty() {
-        // Messages have no task, and a statement does not see an entry that was added while it
-        // waited for a lock.
+    if !ids_without_entry.is_empty() {
+        // A second query is needed in two cases. A message has no row in `tasks`, and the first
+        // statement cannot see an entry that was added while it waited for a lock.
         let rows = EntryRow::find(
             sql,
             "id = ANY(?1) ORDER BY id FOR UPDATE",
-            &[Value::ids(missing)],
+            &[Value::ids(ids_without_entry)],
         )
         .await?;
         jobs.extend(
             rows.into_iter()
-                .filter_map(|row| row.into_job(&mut without_entry)),
+                .filter_map(|row| row.into_job(&mut tasks_without_entry)),
         );
     }
 
-    jobs.extend(without_entry.into_values().map(|row| row.into_job(None)));
+    jobs.extend(
+        tasks_without_entry
+            .into_values()
+            .map(|row| row.into_job(None)),
+    );
     Ok(jobs)
 }
 
-/// The open jobs among these, whose conversation or root is locked. Their streams stay unlocked.
+/// Locks these jobs and returns the open ones. The caller must have locked their conversation or
+/// root task. Their streams are not locked.
 pub async fn relatives(sql: &Sql<'_>, ids: Vec<TaskId>) -> Result<Vec<Job>, Failure> {
     let ids = [Value::ids(ids)];
     let lock = format!(
@@ -201,13 +219,15 @@ pub async fn relatives(sql: &Sql<'_>, ids: Vec<TaskId>) -> Result<Vec<Job>, Fail
         .collect())
 }
 
-/// The rows of a scan, in their order.
+/// Locks the next jobs of a lane, in queue order. A job is `None` if another transaction has locked
+/// its task.
 pub async fn front(
     sql: &Sql<'_>,
     scan: &Scan,
     limit: usize,
 ) -> Result<Vec<(Place, Option<Job>)>, Failure> {
-    // A scan that may skip rows leaves the inputs until it is known which tasks are claimed.
+    // A scan that reads spare rows will not claim all of them, so inputs are read later, for the
+    // claimed tasks only.
     let columns = if scan.spare > 0 {
         &WITHOUT_INPUT
     } else {
@@ -216,6 +236,7 @@ pub async fn front(
     rows_from(sql, scan.lane, scan.from, limit, columns).await
 }
 
+/// Locks the first jobs of a wait lane, which is a queue of jobs that a rule's limit blocks.
 pub async fn front_of_wait_lane(
     sql: &Sql<'_>,
     lane: Lane,
@@ -231,22 +252,22 @@ async fn rows_from(
     limit: usize,
     columns: &str,
 ) -> Result<Vec<(Place, Option<Job>)>, Failure> {
-    let front = "lane = ?1 AND turn >= ?2 AND (turn, id) >= (?2, ?3) ORDER BY turn, id LIMIT ?4 FOR UPDATE SKIP LOCKED";
-    let rows = EntryRow::find(sql, front, &values![lane, from.0, from.1, limit]).await?;
+    let condition = "lane = ?1 AND turn >= ?2 AND (turn, id) >= (?2, ?3) ORDER BY turn, id LIMIT ?4 FOR UPDATE SKIP LOCKED";
+    let rows = EntryRow::find(sql, condition, &values![lane, from.0, from.1, limit]).await?;
     let mut tasks = tasks_of(sql, &rows, columns).await?;
-    let place = |row: &EntryRow| (row.entry.position.unwrap_or(0), *row.id.as_bytes());
+    let cursor_of = |row: &EntryRow| (row.entry.position.unwrap_or(0), *row.id.as_bytes());
     Ok(rows
         .into_iter()
-        .map(|row| (place(&row), row.into_job(&mut tasks)))
+        .map(|row| (cursor_of(&row), row.into_job(&mut tasks)))
         .collect())
 }
 
-/// The jobs that an agent holds without a socket.
+/// Locks the jobs that an agent has claimed with a lease, rather than over a socket.
 pub async fn leased(sql: &Sql<'_>, agent: AgentId) -> Result<Vec<Job>, Failure> {
-    let leased = format!(
+    let condition = format!(
         "id = ANY(ARRAY({IN_PROGRESS})) AND phase = 'claimed' AND holder IS NULL FOR UPDATE SKIP LOCKED"
     );
-    let rows = EntryRow::find(sql, &leased, &[Value::ids([agent])]).await?;
+    let rows = EntryRow::find(sql, &condition, &[Value::ids([agent])]).await?;
     let mut tasks = tasks_of(sql, &rows, &WITHOUT_INPUT).await?;
     Ok(rows
         .into_iter()
@@ -254,6 +275,7 @@ pub async fn leased(sql: &Sql<'_>, agent: AgentId) -> Result<Vec<Job>, Failure> 
         .collect())
 }
 
+/// Locks and reads the tasks of these queue entries, skipping those that are already locked.
 async fn tasks_of(
     sql: &Sql<'_>,
     rows: &[EntryRow],
@@ -276,13 +298,13 @@ async fn tasks_of(
     Ok(tasks.into_iter().map(|row| (row.task.id, row)).collect())
 }
 
-/// The rest of a query for the direct tasks that a provider's pool may claim, oldest first. A
-/// handoff has to be accepted first.
+/// Returns the SQL after `FROM` that finds the direct tasks which a provider's workers may claim,
+/// oldest first. A task that is being handed off is excluded until the handoff is accepted.
 pub fn claimable_direct_of(sql: &Sql<'_>, provider: &str) -> String {
     let provider = match sql.dialect() {
         Dialect::Sqlite => provider.to_owned(),
-        // With a plain `=` the planner drops the order by provider, which is there for the reason
-        // given at `IN_PROGRESS`.
+        // With a plain `=`, the planner would drop the ordering by provider. `IN_PROGRESS`
+        // explains why that ordering is needed.
         Dialect::Postgres => format!("ANY(ARRAY[{provider}])"),
     };
     format!(
@@ -291,7 +313,7 @@ pub fn claimable_direct_of(sql: &Sql<'_>, provider: &str) -> String {
     )
 }
 
-/// The oldest direct tasks that a provider's pool may claim.
+/// Locks the oldest direct tasks that a provider's workers may claim.
 pub async fn claimable_direct(
     sql: &Sql<'_>,
     provider: Lane,
@@ -314,7 +336,7 @@ pub async fn claimable_direct(
     sql.many(&lock, &values![provider, limit], read).await
 }
 
-/// A task that its stream ends or reassigns.
+/// Locks and reads a task that is about to be ended or reassigned outside the queue's transactions.
 pub async fn direct(sql: &Sql<'_>, id: TaskId) -> Result<Task, Failure> {
     sql.one(
         &format!(
@@ -345,7 +367,8 @@ pub async fn pending(sql: &Sql<'_>, ids: Vec<TaskId>) -> Result<Vec<Job>, Failur
     sql.many(&lock, &[Value::ids(ids)], read).await
 }
 
-/// Reads the inputs that were left out, for the jobs whose events repeat them.
+/// Reads the small inputs that were omitted when the jobs were locked. The notifications about a
+/// changed task include its input.
 pub async fn read_inputs(sql: &Sql<'_>, jobs: &mut [Job]) -> Result<(), Failure> {
     let lacks_input = |job: &&Job| {
         job.is_changed

@@ -1,4 +1,9 @@
-//! Stores the sums of [`PaidBudgets`].
+//! Stores how much has been paid to other agents under each budget that limits payments. See
+//! [`PaidBudgets`].
+//!
+//! A *payer* is a task with such a budget. A payer and its retries form a *family*, which shares
+//! one total. The table `paid_budgets` has a row for each payer, and every row of a family repeats
+//! the family's total.
 
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::tasks::record::Task;
@@ -10,8 +15,8 @@ use super::refusals;
 use crate::sql::{Failure, Row, Sql, Value, values};
 use crate::tables::tasks::columns::{WITHOUT_INPUT, read_task};
 
-/// Reads the families that these tasks may count against or join.
-async fn read(sql: &Sql<'_>, tasks: &[&Task], lock: &str) -> Result<PaidBudgets, Failure> {
+/// Reads the totals of the families that these tasks may count against, or may join as retries.
+async fn read(sql: &Sql<'_>, tasks: &[&Task], lock_clause: &str) -> Result<PaidBudgets, Failure> {
     let mut budgets = PaidBudgets::default();
     let ids: Vec<TaskId> = tasks
         .iter()
@@ -23,7 +28,7 @@ async fn read(sql: &Sql<'_>, tasks: &[&Task], lock: &str) -> Result<PaidBudgets,
 
     let query = format!(
         "SELECT task, family, owner, amount FROM paid_budgets
-         WHERE family = ANY(ARRAY(SELECT family FROM paid_budgets WHERE task = ANY(?1))) ORDER BY family, task {lock}"
+         WHERE family = ANY(ARRAY(SELECT family FROM paid_budgets WHERE task = ANY(?1))) ORDER BY family, task {lock_clause}"
     );
     let decode = |row: &mut Row<'_>| {
         Ok((
@@ -43,7 +48,7 @@ async fn read(sql: &Sql<'_>, tasks: &[&Task], lock: &str) -> Result<PaidBudgets,
     Ok(budgets)
 }
 
-/// Adds a new task, and returns a task whose budget is then exceeded.
+/// Adds a new task's price to the totals. Returns a payer whose budget is then exceeded, if any.
 async fn add(
     sql: &Sql<'_>,
     budgets: &mut PaidBudgets,
@@ -56,8 +61,9 @@ async fn add(
         if id != task.id {
             ancestors.push(id);
         } else if family != task.id {
-            // The first task of a family was checked with its request, and must not fail a shared
-            // batch.
+            // Only a retry is checked against its own budget here. The first task of a family was
+            // checked on submission, and must not fail a transaction that it shares with other
+            // tasks.
             payers.push(task.without_input());
         }
     }
@@ -73,22 +79,28 @@ async fn add(
     Ok(budgets.first_exceeded(payers))
 }
 
+/// Returns a payer whose budget this task's price would exceed. Takes no locks.
 pub async fn exceeded_by(sql: &Sql<'_>, task: &Task) -> Result<Option<Task>, Failure> {
-    let Some(payer) = add(sql, &mut read(sql, &[task], "").await?, task).await? else {
+    let mut budgets = read(sql, &[task], "").await?;
+    let Some(payer) = add(sql, &mut budgets, task).await? else {
         return Ok(None);
     };
-    // The sums must be newer than the payer, or the task would go on waiting for a refund that came
-    // between the two reads.
+
+    // Check again with totals that were read after the payer. Otherwise, the task could go on
+    // waiting for a refund that was made between the two reads.
     let mut budgets = read(sql, &[task], "").await?;
     budgets.add(task);
     Ok(budgets.first_exceeded(vec![payer]))
 }
 
-/// Fails if the price of a created task does not fit a budget.
+/// Adds the prices of created tasks and subtracts refunds. Fails if a price exceeds a budget.
 pub async fn update(sql: &Sql<'_>, created: &[&Task], refunded: &[&Task]) -> Result<(), Failure> {
     let mut budgets = read(sql, &[created, refunded].concat(), "FOR UPDATE").await?;
-    refunded.iter().for_each(|task| budgets.refund(task));
-    let mut new = Vec::new();
+    for task in refunded {
+        budgets.refund(task);
+    }
+
+    let mut new_payer_rows = Vec::new();
     for task in created {
         if let Some(payer) = add(sql, &mut budgets, task).await? {
             return Err(refusals::of_price(sql, task, over_budget(task, &payer))
@@ -96,21 +108,19 @@ pub async fn update(sql: &Sql<'_>, created: &[&Task], refunded: &[&Task]) -> Res
                 .into());
         }
 
-        new.extend(
-            budgets
-                .payers
-                .get(&task.id)
-                .map(|payer| Vec::from(values![task.id, payer.family, payer.owner])),
-        );
+        if let Some(payer) = budgets.payers.get(&task.id) {
+            new_payer_rows.push(Vec::from(values![task.id, payer.family, payer.owner]));
+        }
     }
 
     sql.defer_each(
         "INSERT INTO paid_budgets (task, family, owner, amount) VALUES (?1, ?2, ?3, 0)",
-        &new,
+        &new_payer_rows,
     )
     .await?;
 
-    // This also reaches the row of a retry that was added while `read` waited for its locks.
+    // Updating by family also reaches a retry whose row was added while this transaction waited for
+    // its locks.
     let sums: Vec<_> = budgets
         .sums
         .into_iter()

@@ -1,6 +1,8 @@
-//! Reads and moves the positions that order a lane. The rules are those of [`Positions`].
+//! Assigns positions to jobs (queued tasks) in a lane (one queue). Jobs are divided into fairness
+//! groups, usually one per client, and [`Positions`] chooses positions that interleave the groups.
 //!
-//! The column that holds a position is `work.turn`: released schemas keep their names.
+//! The position is stored in the column `work.turn`, and the group in `work.party`. A lane's
+//! *floor* is a known lower bound on its positions, at which the queries start.
 
 use std::collections::HashMap;
 use std::sync::LazyLock;
@@ -14,8 +16,8 @@ use muster_protocol::tasks::record::terms::{Lane, Priority};
 use crate::sql::postgres::session::BY_KEY_SETTINGS;
 use crate::sql::{Failure, Row, Sql, values};
 
-/// How many of a client's lower-priority tasks are moved back for a new one. Any others alternate
-/// with urgent ones.
+/// The maximum number of a client's lower-priority tasks that are moved behind a new task. Any
+/// further ones alternate with the more urgent tasks.
 const OVERTAKEN_MAX: usize = 32;
 
 static BY_KEY: LazyLock<String> = LazyLock::new(|| {
@@ -24,43 +26,46 @@ static BY_KEY: LazyLock<String> = LazyLock::new(|| {
         .join(", ")
 });
 
-/// Prepares a transaction that is no batch for [`take`]. A plan that was made for an empty queue
-/// would otherwise read all of a full one.
+/// Makes PostgreSQL use index lookups for the rest of the transaction. Call this before [`assign`],
+/// except in the queue's own transactions, which already have these settings. A plan that was made
+/// for an empty queue would otherwise scan all of a full queue.
 pub async fn plan_by_key(sql: &Sql<'_>) -> Result<(), Failure> {
     sql.lock(&format!("SELECT {}", *BY_KEY), &[]).await
 }
 
-/// Like [`plan_by_key`], with a lock. Without that, a client's concurrent tasks would all get the
-/// same position.
+/// Like [`plan_by_key`], but also locks the job's fairness group. Without the lock, the concurrent
+/// submissions of one client would all get the same position.
 pub async fn lock_party(sql: &Sql<'_>, job: &Job) -> Result<(), Failure> {
     static LOCK: LazyLock<String> =
         LazyLock::new(|| format!("SELECT pg_advisory_xact_lock(?1), {}", *BY_KEY));
-    sql.lock(
-        &LOCK,
-        &values![i64::from_be_bytes(
-            job.party().first_chunk().copied().unwrap_or_default()
-        )],
-    )
-    .await
+    let lock_key = i64::from_be_bytes(job.party().first_chunk().copied().unwrap_or_default());
+    sql.lock(&LOCK, &values![lock_key]).await
 }
 
-/// Gives a position to each job that needs one. No job waits below its lane's floor.
+/// Returns a position for each job that needs one.
 pub async fn take(
     sql: &Sql<'_>,
     jobs: &[Job],
     floors: &HashMap<Lane, i64>,
     now: Timestamp,
 ) -> Result<HashMap<TaskId, i64>, Failure> {
-    let mut parties: HashMap<[u8; 16], Vec<&Job>> = HashMap::new();
+    let mut jobs_by_group: HashMap<[u8; 16], Vec<&Job>> = HashMap::new();
     for job in jobs.iter().filter(|job| job.needs_position()) {
-        parties.entry(job.party()).or_default().push(job);
+        jobs_by_group.entry(job.party()).or_default().push(job);
     }
-    // Pipelined, because each customer of a client is a party.
-    let mut taking = Vec::new();
-    for jobs in parties.into_values() {
-        taking.push(take_for_party(sql, jobs, floors, now));
+
+    // The queries are pipelined, because there can be many groups: each customer of a client may
+    // have one.
+    let mut assignments = Vec::new();
+    for jobs in jobs_by_group.into_values() {
+        assignments.push(take_for_party(sql, jobs, floors, now));
     }
-    Ok(sql.pipelined(taking).await?.into_iter().flatten().collect())
+    Ok(sql
+        .pipelined(assignments)
+        .await?
+        .into_iter()
+        .flatten()
+        .collect())
 }
 
 async fn take_for_party(
@@ -75,20 +80,20 @@ async fn take_for_party(
 
     let floor = floors.get(&first.entry_lane()).copied().unwrap_or(START.0);
     let mut positions = read(sql, first, floor).await?;
-    let (retried, new): (Vec<&Job>, Vec<&Job>) = jobs
+    let (front_jobs, other_jobs): (Vec<&Job>, Vec<&Job>) = jobs
         .iter()
         .partition(|job| job.work.attempt > 0 || job.goes_first);
-    let mut taken: Vec<_> = retried
+    let mut assigned: Vec<_> = front_jobs
         .iter()
         .map(|job| (job.id, positions.front(now)))
         .collect();
 
-    // Urgent ones first, because only stored jobs can be moved back.
+    // The most urgent jobs come first, because only jobs that are already stored can be moved back.
     for priority in [Priority::Urgent, Priority::Normal, Priority::Idle] {
         let mut last = None;
-        for job in new.iter().filter(|job| job.priority() == priority) {
+        for job in other_jobs.iter().filter(|job| job.priority() == priority) {
             let position = positions.take(priority, now);
-            taken.push((job.id, position));
+            assigned.push((job.id, position));
             last = Some((job, position));
         }
         if let Some((job, position)) = last {
@@ -96,9 +101,10 @@ async fn take_for_party(
         }
     }
 
-    Ok(taken)
+    Ok(assigned)
 }
 
+/// Reads the lowest position in the job's lane, and its group's highest position for each priority.
 async fn read(sql: &Sql<'_>, job: &Job, floor: i64) -> Result<Positions, Failure> {
     let query = "SELECT (SELECT min(turn) FROM work WHERE lane = ?1 AND turn >= ?3),
         (SELECT max(turn) FROM work WHERE party = ?2 AND priority = 0 AND turn >= ?3),
@@ -114,7 +120,7 @@ async fn read(sql: &Sql<'_>, job: &Job, floor: i64) -> Result<Positions, Failure
         .await
 }
 
-/// Moves the party's less urgent jobs behind `position`.
+/// Moves the less urgent jobs of the job's group behind `position`.
 async fn overtake(
     sql: &Sql<'_>,
     job: &Job,
@@ -122,23 +128,17 @@ async fn overtake(
     positions: &mut Positions,
     floor: i64,
 ) -> Result<(), Failure> {
-    let front = "SELECT id, turn FROM work WHERE party = ?1 AND priority = ?2 AND turn >= ?3
+    let query = "SELECT id, turn FROM work WHERE party = ?1 AND priority = ?2 AND turn >= ?3
         ORDER BY turn LIMIT ?4 FOR UPDATE SKIP LOCKED";
     let read = |row: &mut Row<'_>| Ok((row.take::<TaskId>()?, row.take::<i64>()?));
-    let mut ahead = position;
+    let mut last_position = position;
     for priority in positions.overtaken_by(job.priority()) {
         let mut moved = Vec::new();
-        for (id, before) in sql
-            .many(
-                front,
-                &values![job.party(), priority as u8, floor, OVERTAKEN_MAX],
-                read,
-            )
-            .await?
-        {
-            ahead = positions.move_behind(priority, before, ahead);
-            if ahead != before {
-                moved.push(Vec::from(values![id, ahead]));
+        let params = values![job.party(), priority as u8, floor, OVERTAKEN_MAX];
+        for (id, old_position) in sql.many(query, &params, read).await? {
+            last_position = positions.move_behind(priority, old_position, last_position);
+            if last_position != old_position {
+                moved.push(Vec::from(values![id, last_position]));
             }
         }
 

@@ -1,13 +1,12 @@
-//! Counts a task's price against its agreement, its budgets and its owner's usage, and takes all
-//! that back at a refund.
+//! Counts a new task's price against its budgets and its owner's usage, and marks its negotiated
+//! agreement as used. A refund reverses all three.
 //!
 //! This happens in the transaction that creates or ends the task, so every way of creating a task
-//! respects the limits. A child whose price does not fit is rejected and not stored. Its parent
-//! sleeps, as for any budget, and then tries again.
+//! respects the limits. A child whose price exceeds a budget is rejected and not stored. Its parent
+//! then sleeps, as it does for any exhausted budget, and tries again later.
 //!
-//! An `up_to` amount is stored as the price, with `Charges` in the queue record. Use
-//! `Task::fixed_price` and `Task::refund`, which account for that. A hiring or handoff with a
-//! parent is stored by the batch that adds the child (`ChildOrigin`).
+//! If the provider charges as it works, the maximum (`up_to`) is stored as the price, and the queue
+//! record has the `Charges` so far. `Task::fixed_price` and `Task::refund` account for this.
 
 use muster_protocol::base::error_code::ErrorCode;
 use muster_protocol::tasks::lifecycle::job::Job;
@@ -18,10 +17,11 @@ use muster_protocol::tasks::record::{Task, TaskStatus};
 use super::{paid_budgets, refusals};
 use crate::sql::{Failure, Sql, values};
 
-/// Stands for the price among the ids of a task's reports.
+/// The report id under which a task's price is stored in `task_usage`.
 const PRICE_REPORT: [u8; 16] = [0; 16];
 
-/// Runs no statement for tasks without a price, an agreement or a limit on prices.
+/// Records the prices of created tasks and the refunds of ended tasks. Runs no statement for tasks
+/// that have no price, agreement or payment budget.
 pub async fn count(sql: &Sql<'_>, jobs: &[Job]) -> Result<(), Failure> {
     let created: Vec<&Task> = jobs
         .iter()
@@ -34,6 +34,7 @@ pub async fn count(sql: &Sql<'_>, jobs: &[Job]) -> Result<(), Failure> {
         .filter_map(Job::task)
         .collect();
     use_agreements(sql, &created, &ended).await?;
+
     let refunded: Vec<&Task> = ended
         .into_iter()
         .filter(|task| task.is_refunded())
@@ -57,6 +58,7 @@ pub async fn count(sql: &Sql<'_>, jobs: &[Job]) -> Result<(), Failure> {
         .collect();
     let insert = "INSERT INTO task_usage (task, report, meter, amount, owner, at) VALUES (?1, ?2, ?3, ?4, ?5, ?6)";
     sql.defer_each(insert, &rows).await?;
+
     let mut unpaid = Vec::new();
     let mut partly_paid = Vec::new();
     for task in refunded {
@@ -77,17 +79,16 @@ pub async fn count(sql: &Sql<'_>, jobs: &[Job]) -> Result<(), Failure> {
     .await
 }
 
+/// Marks the agreements of created tasks as used, and fails if one is used already. An agreement
+/// becomes available again if its task ends without completing.
 async fn use_agreements(sql: &Sql<'_>, created: &[&Task], ended: &[&Task]) -> Result<(), Failure> {
     let insert = "INSERT INTO used_agreements (agreement) VALUES (?1) ON CONFLICT DO NOTHING";
     for task in created {
         if let Some(agreement) = task.agreement()
             && sql.execute(insert, &values![agreement]).await? == 0
         {
-            return Err(
-                refusals::of_price(sql, task, ErrorCode::AgreementUsed.into())
-                    .await?
-                    .into(),
-            );
+            let error = refusals::of_price(sql, task, ErrorCode::AgreementUsed.into()).await?;
+            return Err(error.into());
         }
     }
 

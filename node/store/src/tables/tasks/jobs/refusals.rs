@@ -1,7 +1,9 @@
-//! Tells a final refusal of a price from one that a refund is about to end.
+//! Chooses the error for a task whose price was rejected. The error is temporary if a refund may be
+//! about to make the price affordable.
 //!
-//! The loser of a race is only marked as cancelled, and a later batch refunds it. Whether the
-//! handler's next call gets that money must not depend on which of the two comes first.
+//! When a handler races several children, the losers are only marked as cancelled, and a later
+//! transaction refunds them. Whether the handler can spend that money on its next child must not
+//! depend on which transaction runs first.
 
 use muster_actors::ports::store::StoreError;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
@@ -10,11 +12,12 @@ use muster_protocol::tasks::record::Task;
 use super::locks;
 use crate::sql::{Failure, Sql, values};
 
-/// A marked task is due at once, by the clock of whichever node has marked it.
+/// A task that is marked as cancelled is due immediately, but by the clock of the node that marked
+/// it. This margin allows for clock differences between nodes.
 const CLOCK_MARGIN_MS: i64 = 5_000;
 
-/// The refusal, or `overloaded` while a task in the same tree is being cancelled. The caller has
-/// locked the tree's root.
+/// Returns `refusal`, or the temporary error `overloaded` while a task under the same root task is
+/// being cancelled. The caller must have locked the root task.
 pub async fn of_price(sql: &Sql<'_>, task: &Task, refusal: Refusal) -> Result<StoreError, Failure> {
     let Some(root) = task.root() else {
         return Ok(StoreError::Refused(Box::new(refusal)));
@@ -23,7 +26,7 @@ pub async fn of_price(sql: &Sql<'_>, task: &Task, refusal: Refusal) -> Result<St
     let query =
         "SELECT id FROM work WHERE due_at <= ?2 AND (SELECT root FROM tasks WHERE tasks.id = work.id) = ?1
         ORDER BY due_at LIMIT 100";
-    let due = sql
+    let due_task_ids = sql
         .many(
             query,
             &values![root, task.created_at.plus_ms(CLOCK_MARGIN_MS)],
@@ -31,13 +34,14 @@ pub async fn of_price(sql: &Sql<'_>, task: &Task, refusal: Refusal) -> Result<St
         )
         .await?;
 
-    let is_cancelling = Box::pin(locks::relatives(sql, due))
+    let is_cancelling = Box::pin(locks::relatives(sql, due_task_ids))
         .await?
         .iter()
         .any(|job| job.work.cancellation.is_some());
-    Ok(StoreError::Refused(Box::new(if is_cancelling {
+    let error = if is_cancelling {
         ErrorCode::Overloaded.into()
     } else {
         refusal
-    })))
+    };
+    Ok(StoreError::Refused(Box::new(error)))
 }

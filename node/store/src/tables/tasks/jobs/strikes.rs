@@ -1,4 +1,6 @@
-//! Counts the tasks for anybody that an agent has lost or released in a row.
+//! Counts an agent's consecutive strikes. An agent gets a strike when it loses or gives up its
+//! claim on a task that any agent may claim. Too many strikes in a row ban the agent from claiming
+//! such tasks for a while.
 
 use std::collections::BTreeMap;
 
@@ -21,6 +23,7 @@ pub async fn count(
     let lock = "SELECT 1 FROM work_strikes WHERE agent = ANY(?1) ORDER BY agent FOR UPDATE";
     sql.lock(lock, &[Value::ids(strikes.keys().copied())])
         .await?;
+
     let cleared = strikes.iter().filter(|(_, strikes)| strikes.is_cleared);
     let cleared: Vec<_> = cleared
         .map(|(agent, _)| Vec::from(values![*agent]))
@@ -33,12 +36,12 @@ pub async fn count(
 
     for (agent, Strikes { added, .. }) in strikes {
         for _ in 0..*added {
-            // Claims lost during a ban predate it and do not count, so one crash with many slots is
-            // not penalised repeatedly.
-            let count = "INSERT INTO work_strikes (agent, in_a_row, barred_until) VALUES (?1, 1, 0) ON CONFLICT (agent)
+            // A claim that is lost during a ban was made before the ban, and does not count. One
+            // crash of a worker with many tasks is therefore not penalised repeatedly.
+            let upsert = "INSERT INTO work_strikes (agent, in_a_row, barred_until) VALUES (?1, 1, 0) ON CONFLICT (agent)
                 DO UPDATE SET in_a_row = work_strikes.in_a_row + 1 WHERE work_strikes.barred_until <= ?2 RETURNING in_a_row";
             let Some(in_a_row) = sql
-                .optional(count, &values![*agent, now], |row| row.take())
+                .optional(upsert, &values![*agent, now], |row| row.take())
                 .await?
             else {
                 break;

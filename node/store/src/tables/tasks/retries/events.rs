@@ -1,5 +1,5 @@
-//! Hands the events of a chain to its new retry, and withholds those that the retry must not
-//! receive.
+//! Transfers the external events of a retry chain (a task and its successive retries) to a new
+//! retry, and withholds the events that the retry must not receive again.
 
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::cluster::feature::Feature;
@@ -9,33 +9,36 @@ use muster_protocol::tasks::events::redelivery::{self, EventOutline};
 use crate::postgres::clocks::any_node_without;
 use crate::sql::{Dialect, Failure, Row, Sql, Value, values};
 
-/// The tasks that a new retry concerns.
+/// The tasks that are involved in adding a retry.
 pub(super) struct Handover {
+    /// The task that is being retried.
     pub old: TaskId,
-    /// The tasks that follow `old` in its chain. The last of them has the events, or else `old`.
+    /// The existing retries that follow `retried_task` in its chain.
     pub later: Vec<TaskId>,
     pub new: TaskId,
+    /// Whether the new retry starts a second chain, because the chain's last task is still open.
     pub is_fork: bool,
 }
 
 impl Handover {
+    /// Returns the last task of the chain, under which the events are stored.
     pub fn holder(&self) -> TaskId {
         self.later.last().copied().unwrap_or(self.old)
     }
 
-    /// Returns the number of the last event if the events have moved. A fork gets a snapshot
-    /// instead.
+    /// Moves the events to the new retry, and returns the number of the last event. Returns `None`
+    /// if there are no events, or if they had to be copied instead, as they are for a fork.
     pub async fn give_events(&self, sql: &Sql<'_>) -> Result<Option<u32>, Failure> {
-        let last = "SELECT max(number) FROM task_events WHERE task = ?1";
-        let Some(last) = sql
-            .one(last, &values![self.holder()], |row| row.take())
+        let query = "SELECT max(number) FROM task_events WHERE task = ?1";
+        let Some(last_number) = sql
+            .one(query, &values![self.holder()], |row| row.take())
             .await?
         else {
             return Ok(None);
         };
 
-        // An older node looks for a task's events only under that task, and does not know that some
-        // are withheld.
+        // A node of an older release looks for a task's events only under that task, and does not
+        // know that events can be withheld.
         let has_older_nodes = sql.dialect() == Dialect::Postgres
             && sql
                 .exists(
@@ -43,25 +46,28 @@ impl Handover {
                     &[],
                 )
                 .await?;
-        let moves = !self.is_fork && !has_older_nodes;
-        let give = if moves {
+
+        let can_move = !self.is_fork && !has_older_nodes;
+        let transfer = if can_move {
             "UPDATE task_events SET task = ?2 WHERE task = ?1"
         } else {
             "INSERT INTO task_events (task, number, name, key, at, headers, body, withheld_from)
             SELECT ?2::uuid, number, name, key, at, headers, body, withheld_from FROM task_events WHERE task = ?1"
         };
 
-        sql.execute(give, &values![self.holder(), self.new]).await?;
+        sql.execute(transfer, &values![self.holder(), self.new])
+            .await?;
         self.withhold_events(sql).await?;
         if has_older_nodes {
-            let blank = "UPDATE task_events SET headers = NULL, body = NULL WHERE task = ?1 AND withheld_from IS NOT NULL";
-            sql.execute(blank, &values![self.new]).await?;
+            let clear_withheld = "UPDATE task_events SET headers = NULL, body = NULL WHERE task = ?1 AND withheld_from IS NOT NULL";
+            sql.execute(clear_withheld, &values![self.new]).await?;
         }
-        Ok(moves.then_some(last))
+        Ok(can_move.then_some(last_number))
     }
 
     async fn withhold_events(&self, sql: &Sql<'_>) -> Result<(), Failure> {
-        // What the later retries have repeated does not concern a retry that goes back to `old`.
+        // The new retry goes back to the retried task, so events that were withheld only from the
+        // later retries become available again.
         let release = "UPDATE task_events SET withheld_from = NULL WHERE task = ?1 AND withheld_from = ANY(?2)";
         sql.execute(
             release,
@@ -70,17 +76,21 @@ impl Handover {
         .await?;
 
         let mut events = event_outlines(sql, self.new).await?;
-        let kept = record_outlines(sql, self.new).await?;
-        let mut numbers =
-            redelivery::withheld(&events, &record_outlines(sql, self.old).await?, &kept);
+        let inherited_steps = record_outlines(sql, self.new).await?;
+        let mut withheld_numbers = redelivery::withheld(
+            &events,
+            &record_outlines(sql, self.old).await?,
+            &inherited_steps,
+        );
         if !self.later.is_empty() {
-            let known = "SELECT coalesce(max(last_event), 0) FROM retry_links WHERE task = ?1";
-            let known: u32 = sql.one(known, &values![self.old], |row| row.take()).await?;
-            events.retain(|event| event.number > known);
-            numbers.extend(redelivery::withheld(
+            let query = "SELECT coalesce(max(last_event), 0) FROM retry_links WHERE task = ?1";
+            let last_event_before_retry: u32 =
+                sql.one(query, &values![self.old], |row| row.take()).await?;
+            events.retain(|event| event.number > last_event_before_retry);
+            withheld_numbers.extend(redelivery::withheld(
                 &events,
                 &record_outlines(sql, self.holder()).await?,
-                &kept,
+                &inherited_steps,
             ));
         }
 
@@ -90,7 +100,7 @@ impl Handover {
             withhold,
             &[
                 self.new.into(),
-                Value::Ints(numbers.into_iter().map(i64::from).collect()),
+                Value::Ints(withheld_numbers.into_iter().map(i64::from).collect()),
             ],
         )
         .await
@@ -98,6 +108,7 @@ impl Handover {
     }
 }
 
+/// Reads a task's events without their content.
 async fn event_outlines(sql: &Sql<'_>, task: TaskId) -> Result<Vec<EventOutline>, Failure> {
     let query =
         "SELECT number, name, headers IS NOT NULL, body IS NOT NULL AND withheld_from IS NULL
@@ -113,6 +124,7 @@ async fn event_outlines(sql: &Sql<'_>, task: TaskId) -> Result<Vec<EventOutline>
     sql.many(query, &values![task], read).await
 }
 
+/// Reads a task's step records without their JSON documents.
 async fn record_outlines(sql: &Sql<'_>, task: TaskId) -> Result<Vec<StepRecord>, Failure> {
     let query =
         "SELECT number, kind, status, name, began, end_order, event FROM steps WHERE task = ?1";

@@ -1,4 +1,6 @@
-//! What a batch reads and writes of records and of older answers.
+//! Reads and writes step records for a batch (one transaction that changes many tasks). Also
+//! handles the table `answered_questions`, to which a task's older answered questions are moved
+//! from its row.
 
 use std::collections::{HashMap, HashSet};
 
@@ -12,39 +14,46 @@ use muster_protocol::tasks::lifecycle::job::Job;
 use crate::append::steps::{self, hash_of};
 use crate::sql::{Failure, Row, Sql, Value, values};
 
-/// Tells the locked jobs what their events need to know.
+/// Loads the data that the locked jobs (queued tasks) need for the batch's events: older answers,
+/// and a summary of the steps of each task whose attempt may end.
 pub async fn read(sql: &Sql<'_>, batch: &Batch, jobs: &mut [Job]) -> Result<(), Failure> {
     let mut jobs: HashMap<TaskId, &mut Job> = jobs.iter_mut().map(|job| (job.id, job)).collect();
-    let mut ending = HashSet::new();
+    let mut ending_attempts = HashSet::new();
     for (id, event) in &batch.events {
         let Some(job) = jobs.get_mut(id).filter(|job| job.task().is_some()) else {
             continue;
         };
 
-        // The provider that a task names may work on it, and park it, without a claim.
+        // A task's named provider can work on the task and start a wait without ever claiming it.
         let has_run = job.work.attempt > 0 || matches!(event, Event::Call(_, _, Act::Wait(_)));
         if !job.work.status().is_final() && has_run && job.work.may_end_attempt(event, batch.now) {
-            ending.insert(*id);
+            ending_attempts.insert(*id);
         }
         if job.work.waits.has_stored_answers {
             Box::pin(recall_answers(sql, job, &event.question_ids())).await?;
         }
     }
 
-    if ending.is_empty() {
+    if ending_attempts.is_empty() {
         return Ok(());
     }
 
-    let count = "SELECT task, count(*) FILTER (WHERE status = 'completed' AND kind NOT IN ('sleep', 'handler')),
+    // For each task, count the completed steps and find the last attempt that wrote a record.
+    let query = "SELECT task, count(*) FILTER (WHERE status = 'completed' AND kind NOT IN ('sleep', 'handler')),
         max(CASE WHEN kind = 'handler' THEN 0 ELSE attempt END) FROM steps WHERE task = ANY(?1) GROUP BY task";
     let read = |row: &mut Row<'_>| Ok((row.take()?, (row.take()?, row.take()?)));
     let counts = sql
-        .many(count, &[Value::ids(ending.iter().copied())], read)
+        .many(query, &[Value::ids(ending_attempts.iter().copied())], read)
         .await?;
     let mut counts: HashMap<TaskId, (u32, u32)> = counts.into_iter().collect();
 
-    // The task's first records may come with this very batch.
-    for (id, event) in batch.events.iter().filter(|(id, _)| ending.contains(id)) {
+    // This batch may itself contain records that are not stored yet, including the task's first
+    // ones.
+    for (id, event) in batch
+        .events
+        .iter()
+        .filter(|(id, _)| ending_attempts.contains(id))
+    {
         if let Event::Call(_, attempt, Act::Wait(wait)) = event
             && jobs
                 .get(id)
@@ -58,25 +67,27 @@ pub async fn read(sql: &Sql<'_>, batch: &Batch, jobs: &mut [Job]) -> Result<(), 
                 .records
                 .iter()
                 .filter(|record| record.status == StepStatus::Completed);
-            let (_, last_writer) = counts.entry(*id).or_insert((completed.count() as u32, 0));
+            let (_, last_writing_attempt) =
+                counts.entry(*id).or_insert((completed.count() as u32, 0));
             let operations = writes
                 .records
                 .iter()
                 .filter(|record| record.kind != StepKind::Handler);
-            *last_writer = operations
+            *last_writing_attempt = operations
                 .map(|record| record.attempt)
-                .fold(*last_writer, u32::max);
+                .fold(*last_writing_attempt, u32::max);
         }
     }
 
-    for (id, (completed, last_writer)) in counts {
-        jobs.get_mut(&id)
-            .into_iter()
-            .for_each(|job| job.note_records(completed, last_writer, batch.now));
+    for (id, (completed, last_writing_attempt)) in counts {
+        if let Some(job) = jobs.get_mut(&id) {
+            job.note_records(completed, last_writing_attempt, batch.now);
+        }
     }
     Ok(())
 }
 
+/// Loads the fingerprints of the stored answers to these questions into the job.
 async fn recall_answers(sql: &Sql<'_>, job: &mut Job, ids: &[&str]) -> Result<(), Failure> {
     if ids.is_empty() {
         return Ok(());
@@ -84,16 +95,17 @@ async fn recall_answers(sql: &Sql<'_>, job: &mut Job, ids: &[&str]) -> Result<()
 
     let ids: HashMap<[u8; 16], &str> = ids.iter().map(|id| (hash_of(id), *id)).collect();
     let query = "SELECT question, fingerprint FROM answered_questions WHERE task = ?1 AND question = ANY(?2)";
-    let asked = [job.id.into(), Value::ids(ids.keys().copied())];
+    let params = [job.id.into(), Value::ids(ids.keys().copied())];
     let found: Vec<([u8; 16], u64)> = sql
-        .many(query, &asked, |row| Ok((row.take()?, row.take()?)))
+        .many(query, &params, |row| Ok((row.take()?, row.take()?)))
         .await?;
-    let named = |(hash, fingerprint)| Some(((*ids.get(&hash)?).to_owned(), fingerprint));
-    job.recall_answers(found.into_iter().filter_map(named).collect());
+    let with_question_id = |(hash, fingerprint)| Some(((*ids.get(&hash)?).to_owned(), fingerprint));
+    job.recall_answers(found.into_iter().filter_map(with_question_id).collect());
     Ok(())
 }
 
-/// It must precede the jobs' own rows, from which it moves answers.
+/// Saves step records and older answers. Call this before saving the jobs, because it removes those
+/// answers from the jobs.
 pub async fn write(sql: &Sql<'_>, batch: &Batch, jobs: &mut [Job]) -> Result<(), Failure> {
     let mut all_steps = Vec::new();
     let mut answers = Vec::new();
@@ -111,15 +123,13 @@ pub async fn write(sql: &Sql<'_>, batch: &Batch, jobs: &mut [Job]) -> Result<(),
         }
 
         if batch.may_store_answers {
-            let older = job.take_older_answers().into_iter();
-            answers
-                .extend(older.map(|(id, fingerprint)| {
-                    Vec::from(values![job.id, hash_of(&id), fingerprint])
-                }));
+            for (id, fingerprint) in job.take_older_answers() {
+                answers.push(Vec::from(values![job.id, hash_of(&id), fingerprint]));
+            }
         }
     }
 
     steps::save(sql, &all_steps.iter().collect::<Vec<_>>()).await?;
-    let store = "INSERT INTO answered_questions (task, question, fingerprint) VALUES (?1, ?2, ?3) ON CONFLICT (task, question) DO NOTHING";
-    sql.defer_each(store, &answers).await
+    let insert = "INSERT INTO answered_questions (task, question, fingerprint) VALUES (?1, ?2, ?3) ON CONFLICT (task, question) DO NOTHING";
+    sql.defer_each(insert, &answers).await
 }

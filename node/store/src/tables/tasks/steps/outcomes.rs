@@ -1,6 +1,10 @@
-//! Adds to waiting records what they wait for. Both are read where they are kept anyway: a child's
-//! end in its row, and an answer among the server's parts. So neither is written twice, and those
-//! that an older node took are found too.
+//! Finds the outcomes of waiting step records. Such a record waits for a child task to end, or for
+//! the answer to a question.
+//!
+//! The outcome is not copied into the record when it arrives. A child's result is read from the
+//! child's row. An answer is read from `server_parts`, which stores the parts that the server adds
+//! to a task's output stream. This avoids a second write, and also finds outcomes that a node of an
+//! older release stored.
 
 use std::collections::{HashMap, HashSet};
 
@@ -23,12 +27,13 @@ use crate::sql::{Failure, Row, Sql, Value, values};
 use crate::tables::json_markers::TaskMarker;
 use crate::tables::tasks::{damaged, reads};
 
-/// A part may have megabytes.
+/// The number of parts to read per query. It is small because a part can have several megabytes.
 const PARTS_AT_ONCE: usize = 16;
 
-/// A worker may write any id into a record, so only the children of the task and of those that it
-/// continues count. As a function of the column, `parent` keeps the planner from reading all of
-/// them.
+/// The SQL after `FROM` that finds the ended tasks among `?2` that are children of the task `?1`. A
+/// worker can write any id into a record, so the parent must be in `?3`: the task itself or a task
+/// that it retries. The `coalesce` stops the planner from reading all children through the index on
+/// `parent`.
 const ENDED_CHILDREN: &str =
     "tasks WHERE id = ANY(?2) AND ended_at IS NOT NULL AND (coalesce(parent, id) = ANY(?3)
     OR id IN (SELECT former_child FROM steps WHERE task = ?1 AND former_child IS NOT NULL))";
@@ -39,6 +44,8 @@ fn waiting(records: &[StepRecord]) -> impl Iterator<Item = &StepRecord> {
         .filter(|record| record.status == StepStatus::Waiting)
 }
 
+/// Returns the parameters of [`ENDED_CHILDREN`] for the children that these records wait for, or
+/// `None` if there are none.
 async fn awaited_children(
     sql: &Sql<'_>,
     task: TaskId,
@@ -51,7 +58,7 @@ async fn awaited_children(
     ended_children_values(sql, task, children).await.map(Some)
 }
 
-/// The parameters of [`ENDED_CHILDREN`].
+/// Returns the parameters of [`ENDED_CHILDREN`].
 async fn ended_children_values(
     sql: &Sql<'_>,
     task: TaskId,
@@ -62,6 +69,8 @@ async fn ended_children_values(
     Ok([task.into(), Value::ids(children), Value::ids(parents)])
 }
 
+/// Returns whether `child` is an ended child of a retry that `worker` is running. This includes the
+/// children that the retry has inherited.
 pub async fn is_kept_child(sql: &Sql<'_>, child: TaskId, worker: AgentId) -> Result<bool, Failure> {
     let claimed_retries = format!(
         "SELECT id, queue FROM tasks INDEXED BY tasks_by_provider_status
@@ -78,8 +87,8 @@ pub async fn is_kept_child(sql: &Sql<'_>, child: TaskId, worker: AgentId) -> Res
 
     let query = format!("SELECT 1 FROM {ENDED_CHILDREN}");
     for retry in retries.into_iter().flatten() {
-        let asked = ended_children_values(sql, retry, vec![child]).await?;
-        if sql.exists(&query, &asked).await? {
+        let params = ended_children_values(sql, retry, vec![child]).await?;
+        if sql.exists(&query, &params).await? {
             return Ok(true);
         }
     }
@@ -92,7 +101,7 @@ async fn ended_children(
     task: TaskId,
     records: &[StepRecord],
 ) -> Result<HashMap<TaskId, Json>, Failure> {
-    let Some(asked) = awaited_children(sql, task, records).await? else {
+    let Some(params) = awaited_children(sql, task, records).await? else {
         return Ok(HashMap::new());
     };
 
@@ -112,25 +121,28 @@ async fn ended_children(
             completed_at: row.take()?,
         };
 
-        // The parent must not take the substitute for the call's result.
+        // If the child's output is corrupt, the parent must see a failure rather than take the
+        // placeholder for the result.
         if outcome.output.as_ref().is_some_and(is_lost) {
             outcome.status = TaskStatus::Failed;
             outcome.error = outcome.output.take();
         }
         Ok((outcome.id, Json::of(&outcome)))
     };
-    Ok(sql.many(&query, &asked, read).await?.into_iter().collect())
+    Ok(sql.many(&query, &params, read).await?.into_iter().collect())
 }
 
-/// Looks for answers among a task's parts, newest first.
+/// Searches a task's rows in `server_parts` for answers, newest first.
 struct Answers<'a> {
     task: TaskId,
+    /// The ids of the answered questions whose answers have not been found yet.
     wanted: HashSet<&'a str>,
-    /// Each part, with its time unless an older node stored it.
+    /// The answer part and its time, by question id. A node of an older release stores no time.
     found: HashMap<String, (Json, Option<Timestamp>)>,
-    /// The parts from this number on have been read.
+    /// All parts with this number or higher have been read.
     read_from: u32,
-    /// The substitute for a damaged part, which may have been any answer that is not found.
+    /// The placeholder for a corrupt part. That part could have been any of the answers that are
+    /// not found.
     lost: Option<Json>,
 }
 
@@ -159,13 +171,13 @@ impl<'a> Answers<'a> {
     async fn find(
         &mut self,
         sql: &Sql<'_>,
-        id: &str,
+        question_id: &str,
     ) -> Result<Option<(Json, Option<Timestamp>)>, Failure> {
         #[derive(Deserialize)]
         struct Answer {
             question: String,
         }
-        let older = "SELECT task, number, answered_at, part FROM server_parts
+        let query = "SELECT task, number, answered_at, part FROM server_parts
             WHERE task = ?1 AND number < ?2 ORDER BY number DESC LIMIT ?3";
         let read = |row: &mut Row<'_>| {
             let damage = Damage::of("server_parts", row.take()?);
@@ -176,9 +188,9 @@ impl<'a> Answers<'a> {
             ))
         };
 
-        while self.wanted.contains(id) && self.read_from > 1 {
-            let asked = values![self.task, self.read_from, PARTS_AT_ONCE];
-            let parts: Vec<(u32, Option<Timestamp>, Json)> = sql.many(older, &asked, read).await?;
+        while self.wanted.contains(question_id) && self.read_from > 1 {
+            let params = values![self.task, self.read_from, PARTS_AT_ONCE];
+            let parts: Vec<(u32, Option<Timestamp>, Json)> = sql.many(query, &params, read).await?;
             self.read_from = parts.last().map_or(0, |(number, ..)| *number);
             for (_, at, part) in parts {
                 if is_lost(&part) {
@@ -192,26 +204,26 @@ impl<'a> Answers<'a> {
             }
         }
 
-        let lost = || {
-            self.lost
-                .clone()
-                .filter(|_| self.wanted.contains(id))
-                .map(|part| (part, None))
-        };
-        Ok(self.found.remove(id).or_else(lost))
+        if let Some(answer) = self.found.remove(question_id) {
+            return Ok(Some(answer));
+        }
+        if self.wanted.contains(question_id) {
+            return Ok(self.lost.clone().map(|part| (part, None)));
+        }
+        Ok(None)
     }
 }
 
-/// Writes into an ending task's waiting records the answers that its worker has not seen, so that a
-/// retry does not ask again.
+/// Completes the waiting records of an ending task with the answers that its worker has not seen
+/// yet, so that a retry does not ask the same questions again.
 pub async fn keep_answers(sql: &Sql<'_>, job: &Job) -> Result<(), Failure> {
     let query = "SELECT number, question FROM steps WHERE task = ?1 AND status = 'waiting' AND question IS NOT NULL";
-    let open: Vec<(u32, String)> = sql
+    let waiting_questions: Vec<(u32, String)> = sql
         .many(query, &values![job.id], |row| {
             Ok((row.take()?, row.take()?))
         })
         .await?;
-    let wanted = open
+    let wanted = waiting_questions
         .iter()
         .map(|(_, id)| id.as_str())
         .filter(|id| job.work.waits.is_answered(id))
@@ -232,11 +244,9 @@ pub async fn keep_answers(sql: &Sql<'_>, job: &Job) -> Result<(), Failure> {
     let complete = "UPDATE steps SET status = 'completed', result = ?3, bytes = bytes + ?4, ended_at = ?5,
         end_order = (SELECT coalesce(max(end_order), 0) + 1 FROM steps WHERE task = ?1) WHERE task = ?1 AND number = ?2";
 
-    for (number, id) in &open {
-        if let Some((part, at)) = answers
-            .find(sql, id)
-            .await?
-            .filter(|(part, _)| has_value(part))
+    for (number, id) in &waiting_questions {
+        if let Some((part, at)) = answers.find(sql, id).await?
+            && has_value(&part)
         {
             sql.execute(
                 complete,
@@ -249,7 +259,8 @@ pub async fn keep_answers(sql: &Sql<'_>, job: &Job) -> Result<(), Failure> {
     Ok(())
 }
 
-/// The page of these records. It ends earlier if their outcomes are large.
+/// Builds a page from these records and their outcomes. The page is cut short if the outcomes are
+/// large.
 pub async fn add(
     sql: &Sql<'_>,
     task: TaskId,
@@ -292,14 +303,15 @@ pub async fn add(
     })
 }
 
-/// Each record, and how its child has ended if it still waits for one.
+/// Pairs each record with the final status and end time of its child, if a waiting record refers to
+/// that child and the child has ended.
 pub async fn of_children(
     sql: &Sql<'_>,
     task: TaskId,
     records: Vec<StepRecord>,
 ) -> Result<Vec<(StepRecord, Option<EndedWait>)>, Failure> {
     let mut ended: HashMap<TaskId, EndedWait> = HashMap::new();
-    if let Some(asked) = awaited_children(sql, task, &records).await? {
+    if let Some(params) = awaited_children(sql, task, &records).await? {
         let read = |row: &mut Row<'_>| {
             Ok((
                 row.take()?,
@@ -313,7 +325,7 @@ pub async fn of_children(
         ended.extend(
             sql.many(
                 &format!("SELECT id, status, ended_at FROM {ENDED_CHILDREN}"),
-                &asked,
+                &params,
                 read,
             )
             .await?,

@@ -1,4 +1,4 @@
-//! Copies records to a retry, in the transaction that creates it.
+//! Copies a task's step records to its retry, in the transaction that creates the retry.
 
 use muster_actors::ports::store::StoreError;
 use muster_protocol::base::ids::TaskId;
@@ -13,6 +13,8 @@ fn numbers(list: &[u32]) -> Value<'static> {
     Value::Ints(list.iter().copied().map(i64::from).collect())
 }
 
+/// Copies all records except the dropped ones to `task`, and resets the records that must run
+/// again.
 pub async fn copy(sql: &Sql<'_>, task: TaskId, inheritance: &Inheritance) -> Result<(), Failure> {
     let Inheritance {
         from,
@@ -25,16 +27,17 @@ pub async fn copy(sql: &Sql<'_>, task: TaskId, inheritance: &Inheritance) -> Res
         "INSERT INTO steps (task, attempt, {COPIED}) SELECT ?1::uuid, 0, {COPIED} FROM steps WHERE task = ?2 AND number <> ALL(?3)"
     );
 
-    // The task was deleted meanwhile. Going on would run its steps again.
-    if sql
+    // If records are missing, the retried task has just been deleted. Continuing would run its
+    // steps a second time.
+    let copied_count = sql
         .execute(&copy, &[task.into(), (*from).into(), numbers(dropped)])
-        .await?
-        != *count
-    {
+        .await?;
+    if copied_count != *count {
         return Err(StoreError::NotFound.into());
     }
 
-    // A worker may write any id into a record, so another task's child is not continued.
+    // `former_child` is the child that the reset step will continue. A worker can write any id into
+    // a record, so the child of an unrelated task is not accepted.
     let reopen = "UPDATE steps SET status = 'pending', tries = 0, ended_at = NULL, end_order = NULL, output = NULL, result = NULL,
             former_child = CASE WHEN child IS NULL OR child = former_child THEN former_child
                 WHEN NOT EXISTS (SELECT 1 FROM tasks c WHERE c.id = steps.child AND coalesce(c.parent, c.id) <> ?2) THEN child

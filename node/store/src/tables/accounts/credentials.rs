@@ -1,0 +1,279 @@
+//! Issues, finds, rotates and revokes credentials. An owner's limits are checked under a lock on
+//! the owner's row.
+
+use muster_actors::ports::store::StoreError;
+use muster_protocol::agents::account::{Credential, CredentialKind, Owner, SecretHash};
+use muster_protocol::agents::agent::Agent;
+use muster_protocol::base::ids::CredentialId;
+use muster_protocol::base::time::Timestamp;
+
+use crate::sql::{Failure, Row, Sql, Value, values};
+use crate::tables::accounts::users;
+use crate::tables::agents;
+use crate::tables::agents::credential_rows::{
+    CREDENTIAL_COLUMNS, insert_credential, read_credential,
+};
+use crate::tables::owners::{self, lock_issuer, lock_user, owner_columns};
+use crate::tables::realtime::apps;
+
+/// Locks the owner's row, so that only one transaction at a time adds to the owner's resources.
+async fn lock_owner(sql: &Sql<'_>, owner: Owner) -> Result<(), Failure> {
+    match owner {
+        Owner::Agent(agent) => agents::lock(sql, agent).await,
+        Owner::User(user) => lock_user(sql, user).await,
+    }
+}
+
+/// Adds a credential. An owner may have `live_max` valid sessions, and as many valid credentials of
+/// other kinds. At the limit, a new session revokes the oldest sessions, whose ids are returned,
+/// and any other kind fails with `LimitReached`.
+pub async fn create_credential(
+    sql: &Sql<'_>,
+    credential: &Credential,
+    hash: SecretHash,
+    live_max: usize,
+) -> Result<Vec<CredentialId>, Failure> {
+    lock_owner(sql, credential.owner).await?;
+    lock_issuer(sql, credential.parent).await?;
+    lock_issuer(sql, credential.made_by).await?;
+
+    let (agent, user) = owner_columns(credential.owner);
+    let is_session = credential.kind == CredentialKind::Session;
+    let now = credential.created_at;
+
+    // The condition matches the index's definition exactly, so that the query does not visit
+    // revoked or expired credentials.
+    const LIVE: &str = "credentials INDEXED BY credentials_live WHERE revoked_at IS NULL
+        AND coalesce(expires_at, 9223372036854775807) > ?1 AND coalesce(agent, user_id) = ?2";
+    let owner = agent
+        .map(|agent| *agent.as_bytes())
+        .or(user.map(|user| *user.as_bytes()));
+    let count_query = format!("SELECT count(*) FROM {LIVE} AND (kind = 'session') = ?3");
+    let live_count = sql
+        .count(&count_query, &values![now, owner, is_session])
+        .await?;
+
+    let mut revoked = Vec::new();
+    if live_count >= live_max as u64 {
+        if !is_session {
+            return Err(StoreError::LimitReached.into());
+        }
+
+        let excess = live_count - live_max as u64 + 1;
+        let revoke = format!(
+            "UPDATE credentials SET revoked_at = ?1 WHERE id IN (SELECT id FROM {LIVE} AND kind = 'session' ORDER BY id LIMIT ?3)
+            RETURNING id"
+        );
+        revoked = sql
+            .many(&revoke, &values![now, owner, excess], |row| row.take())
+            .await?;
+    }
+
+    insert_credential(sql, credential, hash).await?;
+    Ok(revoked)
+}
+
+/// Deletes the credentials that were revoked or expired before `ended_before`, as well as such app
+/// keys and the webhooks of expired credentials. Returns the number of deleted credentials.
+pub async fn purge_credentials(
+    sql: &Sql<'_>,
+    ended_before: Timestamp,
+    rows_max: usize,
+) -> Result<usize, Failure> {
+    let delete_webhooks = "DELETE FROM webhooks WHERE id IN (
+        SELECT id FROM webhooks WHERE ends_at < ?1 LIMIT ?2 FOR UPDATE SKIP LOCKED)";
+    sql.execute(delete_webhooks, &values![ended_before, rows_max])
+        .await?;
+
+    let delete_app_keys = "DELETE FROM app_keys WHERE id IN (
+        SELECT id FROM app_keys WHERE revoked_at < ?1 LIMIT ?2 FOR UPDATE SKIP LOCKED)";
+    sql.execute(delete_app_keys, &values![ended_before, rows_max])
+        .await?;
+
+    let delete_credentials = "DELETE FROM credentials WHERE id IN (SELECT id FROM credentials
+        WHERE revoked_at < ?1 OR expires_at < ?1 LIMIT ?2 FOR UPDATE SKIP LOCKED)";
+    sql.execute(delete_credentials, &values![ended_before, rows_max])
+        .await
+}
+
+/// Returns the credential with this hash and, if an agent owns the credential, that agent.
+pub async fn caller_by_hash(
+    sql: &Sql<'_>,
+    hash: SecretHash,
+) -> Result<(Credential, Option<Agent>), Failure> {
+    let query = format!(
+        "SELECT * FROM (SELECT {CREDENTIAL_COLUMNS}, hash FROM credentials WHERE hash = ?1) c
+        LEFT JOIN (SELECT {} FROM agents WHERE id = (SELECT agent FROM credentials WHERE hash = ?1)) a ON true",
+        *agents::COLUMNS
+    );
+    let read = |row: &mut Row<'_>| {
+        let credential = read_credential(row)?;
+        // The index lookup does not take constant time, but this comparison does.
+        if row.take::<SecretHash>()? != hash {
+            return Err(StoreError::NotFound.into());
+        }
+
+        let agent = match credential.owner {
+            Owner::Agent(_) => Some(agents::read_agent(row)?),
+            Owner::User(_) => None,
+        };
+        Ok((credential, agent))
+    };
+
+    let (credential, agent) = sql
+        .many_with(&query, &values![hash.as_bytes()], read)
+        .await?
+        .pop()
+        .ok_or(StoreError::NotFound)?;
+
+    if let Owner::User(user) = credential.owner {
+        owners::require_active(sql, user).await?;
+    }
+    Ok((credential, agent))
+}
+
+/// Returns all credentials of an owner, newest first.
+pub async fn credentials_of(sql: &Sql<'_>, owner: Owner) -> Result<Vec<Credential>, Failure> {
+    let (agent, user) = owner_columns(owner);
+    let list = format!(
+        "SELECT {CREDENTIAL_COLUMNS} FROM credentials WHERE agent = ?1 OR user_id = ?2 ORDER BY id DESC"
+    );
+    sql.many(&list, &values![agent, user], read_credential)
+        .await
+}
+
+/// Returns the credentials that were revoked, or whose user was suspended, at or after `since`,
+/// oldest first.
+pub async fn credentials_ended_since(
+    sql: &Sql<'_>,
+    since: Timestamp,
+    after: Option<CredentialId>,
+    limit: usize,
+) -> Result<Vec<(Timestamp, CredentialId)>, Failure> {
+    // App keys are included, because they also authenticate connections.
+    let list = format!(
+        "SELECT revoked_at, id FROM credentials WHERE (revoked_at, id) > (?1, ?2)
+        UNION ALL SELECT revoked_at, id FROM app_keys WHERE (revoked_at, id) > (?1, ?2)
+        UNION ALL SELECT suspended_at, id FROM {} WHERE (suspended_at, id) > (?1, ?2)
+        ORDER BY revoked_at, id LIMIT ?3",
+        users::SUSPENDED_CREDENTIALS
+    );
+
+    let after = after.map_or([0; 16], |after| *after.as_bytes());
+    sql.many(&list, &values![since, after, limit], |row| {
+        Ok((row.take()?, row.take()?))
+    })
+    .await
+}
+
+/// Revokes a credential and deletes the webhooks that were created with it. Returns the ids of all
+/// revoked credentials.
+///
+/// The sessions and keys that the credential has issued are revoked too, recursively. For a user's
+/// token, this happens only if `include_derived` is set.
+pub async fn revoke_credential(
+    sql: &Sql<'_>,
+    owner: Owner,
+    id: CredentialId,
+    now: Timestamp,
+    include_derived: bool,
+) -> Result<Vec<CredentialId>, Failure> {
+    let (agent, user) = owner_columns(owner);
+    let revoke = "UPDATE credentials SET revoked_at = coalesce(revoked_at, ?1)
+        WHERE id = ?2 AND (agent = ?3 OR user_id = ?4) RETURNING kind";
+    let read_kind = |row: &mut Row<'_>| row.named(CredentialKind::parse);
+    let kind = sql
+        .one(revoke, &values![now, id, agent, user], read_kind)
+        .await?;
+    let is_recursive = include_derived || kind != CredentialKind::UserToken;
+    let mut revoked = vec![id];
+
+    // Each generation of issued credentials gets its own statement, and therefore a fresh snapshot.
+    // The loop thus waits for transactions that are issuing credentials, and then sees the new
+    // credentials.
+    let mut generation = vec![id];
+    while !generation.is_empty() {
+        let issuer_ids = Value::ids(generation.iter().copied());
+        sql.execute(
+            "DELETE FROM webhooks WHERE made_by = ANY(?1)",
+            std::slice::from_ref(&issuer_ids),
+        )
+        .await?;
+
+        if !is_recursive {
+            break;
+        }
+
+        let revoke_issued =
+            "UPDATE credentials SET revoked_at = ?1 WHERE (parent = ANY(?2) OR made_by = ANY(?2))
+            AND revoked_at IS NULL RETURNING id";
+        generation = sql
+            .many(revoke_issued, &[now.into(), issuer_ids], |row| row.take())
+            .await?;
+        revoked.extend(&generation);
+    }
+
+    if include_derived {
+        revoked.extend(apps::revoke_keys_made_by(sql, id, now).await?);
+    }
+    Ok(revoked)
+}
+
+async fn maker_of(
+    sql: &Sql<'_>,
+    credential: CredentialId,
+) -> Result<Option<CredentialId>, Failure> {
+    sql.one(
+        "SELECT made_by FROM credentials WHERE id = ?1",
+        &values![credential],
+        |row| row.take(),
+    )
+    .await
+}
+
+/// Revokes a credential and adds its successor. The successor has the same issuer, and takes over
+/// everything that the old credential has issued. Returns the successor and the revoked ids.
+pub async fn rotate_credential(
+    sql: &Sql<'_>,
+    old_id: CredentialId,
+    successor: Credential,
+    hash: SecretHash,
+) -> Result<(Credential, Vec<CredentialId>), Failure> {
+    // Lock the issuer first, because a concurrent rotation of the issuer would otherwise miss the
+    // successor. Such a rotation changes the issuer, so repeat until the current issuer is locked.
+    let mut made_by = maker_of(sql, old_id).await?;
+    let mut locked_issuer = None;
+    while made_by != locked_issuer {
+        sql.lock(
+            "SELECT 1 FROM credentials WHERE id = ?1 FOR SHARE",
+            &values![made_by],
+        )
+        .await?;
+        locked_issuer = made_by;
+        made_by = maker_of(sql, old_id).await?;
+    }
+
+    let lock_if_unrevoked =
+        "SELECT 1 FROM credentials WHERE id = ?1 AND revoked_at IS NULL FOR NO KEY UPDATE";
+    if !sql.exists(lock_if_unrevoked, &values![old_id]).await? {
+        return Err(StoreError::NotFound.into());
+    }
+
+    let successor = Credential {
+        made_by,
+        ..successor
+    };
+    insert_credential(sql, &successor, hash).await?;
+    for transfer in [
+        "UPDATE credentials SET made_by = ?1 WHERE made_by = ?2",
+        "UPDATE webhooks SET made_by = ?1 WHERE made_by = ?2",
+        "UPDATE app_keys SET made_by = ?1 WHERE made_by = ?2",
+    ] {
+        sql.execute(transfer, &values![successor.id, old_id])
+            .await?;
+    }
+
+    let revoked =
+        revoke_credential(sql, successor.owner, old_id, successor.created_at, false).await?;
+    Ok((successor, revoked))
+}

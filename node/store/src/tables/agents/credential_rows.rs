@@ -1,0 +1,58 @@
+//! Converts between a credential and its row. This code is here because an agent is created
+//! together with its first key. The rest of the code for credentials is in
+//! [`crate::tables::accounts`], which depends on this module.
+
+use muster_protocol::agents::account::{Credential, CredentialKind, Scopes, SecretHash};
+
+use crate::sql::pages::marks;
+use crate::sql::{Failure, Row, Sql, values};
+use crate::tables::owners::{owner_columns, read_owner};
+
+pub const CREDENTIAL_COLUMNS: &str =
+    "id, kind, agent, user_id, label, scopes, created_at, expires_at, revoked_at, parent, made_by";
+
+pub fn read_credential(row: &mut Row<'_>) -> Result<Credential, Failure> {
+    Ok(Credential {
+        id: row.take()?,
+        kind: row.named(CredentialKind::parse)?,
+        owner: read_owner(row)?,
+        label: row.take()?,
+        scopes: Scopes::from_bits(row.take()?),
+        created_at: row.take()?,
+        expires_at: row.take()?,
+        revoked_at: row.take()?,
+        parent: row.take()?,
+        made_by: row.take()?,
+    })
+}
+
+/// Inserts a credential without checking limits.
+pub async fn insert_credential(
+    sql: &Sql<'_>,
+    credential: &Credential,
+    hash: SecretHash,
+) -> Result<(), Failure> {
+    let (agent, user) = owner_columns(credential.owner);
+    let columns = format!("{CREDENTIAL_COLUMNS}, hash");
+    let insert = format!(
+        "INSERT INTO credentials ({columns}) VALUES ({})",
+        marks(&columns)
+    );
+
+    let values = values![
+        credential.id,
+        credential.kind.as_str(),
+        agent,
+        user,
+        credential.label.as_ref(),
+        credential.scopes.bits(),
+        credential.created_at,
+        credential.expires_at,
+        credential.revoked_at,
+        credential.parent,
+        credential.made_by,
+        hash.as_bytes(),
+    ];
+    sql.execute(&insert, &values).await?;
+    Ok(())
+}

@@ -1,0 +1,98 @@
+//! Stores the schemas that agents declare for the inputs of their capabilities. The column `folded`
+//! holds the normalized name of the capability.
+
+use async_trait::async_trait;
+use muster_actors::ports::store::{CapabilitySearch, InputSchemaStore, StoreResult};
+use muster_protocol::agents::input_schemas::{InputSchema, SchemaChanges};
+use muster_protocol::base::ids::AgentId;
+use muster_protocol::base::json::Json;
+use muster_protocol::base::time::Timestamp;
+
+use crate::SqlStore;
+use crate::damage::Damage;
+use crate::sql::{Failure, Row, Sql, Value, transaction, values};
+use crate::tables::agents;
+
+async fn set(
+    sql: &Sql<'_>,
+    agent: AgentId,
+    changes: &SchemaChanges,
+    now: Timestamp,
+) -> Result<(), Failure> {
+    agents::lock(sql, agent).await?;
+
+    // A removed schema is stored as `null`, so that it overrides other agents' older schemas for
+    // the same capability.
+    let upsert = "INSERT INTO input_schemas (agent, folded, updated_at, document) VALUES (?1, ?2, ?3, ?4)
+        ON CONFLICT (agent, folded) DO UPDATE SET updated_at = excluded.updated_at, document = excluded.document";
+    let row = |(capability, schema): (&String, _)| {
+        Vec::from(values![agent, capability.clone(), now, Json::of(schema)])
+    };
+
+    sql.each(upsert, &changes.iter().map(row).collect::<Vec<_>>())
+        .await
+        .map(drop)
+}
+
+/// Returns the most recently set schema of each capability. Only active agents count, and unless
+/// `ignore_audience` is set, only those in the search's audience.
+async fn list(
+    sql: &Sql<'_>,
+    search: &CapabilitySearch,
+    ignore_audience: bool,
+) -> Result<Vec<InputSchema>, Failure> {
+    let (in_audience, audience_id) = if ignore_audience {
+        ("?3::uuid IS NULL", Value::Null)
+    } else {
+        agents::audience(search)
+    };
+
+    let query = format!(
+        "SELECT (SELECT max(capability) FROM agent_capabilities c WHERE c.agent = newest.agent AND c.folded = newest.folded),
+            (SELECT document FROM input_schemas d WHERE d.agent = newest.agent AND d.folded = newest.folded)
+        FROM (SELECT agent, folded, octet_length(document) AS bytes,
+                row_number() OVER (PARTITION BY folded ORDER BY s.updated_at DESC, agent DESC) AS place
+            FROM agents JOIN input_schemas s ON agents.id = agent
+            WHERE status = 'active' AND agents.id <> ?1 AND {in_audience} AND (?4::text IS NULL OR folded = ?4)) AS newest
+        WHERE place = 1 AND bytes <> length('null') ORDER BY folded LIMIT ?2"
+    );
+
+    let values: Vec<_> = values![search.client, search.limit]
+        .into_iter()
+        .chain([audience_id, search.only.as_deref().into()])
+        .collect();
+    let read = |row: &mut Row<'_>| {
+        let capability: Option<String> = row.take()?;
+        let schema = row
+            .cell()?
+            .document_unless(Damage::somewhere_in("input_schemas"))?;
+        Ok(capability
+            .zip(schema)
+            .map(|(capability, schema)| InputSchema { capability, schema }))
+    };
+
+    let schemas = sql.many(&query, &values, read).await?;
+    Ok(schemas.into_iter().flatten().collect())
+}
+
+#[async_trait]
+impl InputSchemaStore for SqlStore {
+    async fn set_input_schemas(
+        &self,
+        agent: AgentId,
+        changes: SchemaChanges,
+        now: Timestamp,
+    ) -> StoreResult<()> {
+        self.write(transaction!(|sql| set(sql, agent, &changes, now).await))
+            .await
+    }
+
+    async fn input_schemas(
+        &self,
+        search: CapabilitySearch,
+        ignore_audience: bool,
+    ) -> StoreResult<Vec<InputSchema>> {
+        self.read(transaction!(|sql| list(sql, &search, ignore_audience).await))
+            .await
+    }
+}

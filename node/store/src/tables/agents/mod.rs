@@ -1,0 +1,617 @@
+//! Stores agents' profiles, searches them for discovery, and records which agents have blocked each
+//! other.
+//!
+//! The table `agent_capabilities` has a row for each capability of an agent. Its column `folded`
+//! holds the normalized name. The table `agents` also has a placeholder row with the id [`NOBODY`],
+//! to which other rows refer when they have no agent.
+
+pub(crate) mod credential_rows;
+pub(crate) mod input_schemas;
+pub(crate) mod outcomes;
+
+use std::collections::{HashMap, HashSet};
+use std::sync::LazyLock;
+
+use muster_actors::ports::store::{BlockedPairs, CapabilitySearch, Page, PageRequest, StoreError};
+use muster_protocol::agents::account::{Credential, SecretHash};
+use muster_protocol::agents::agent::{Agent, AgentStatus, PricingModel};
+use muster_protocol::agents::audience::{Audience, Viewer};
+use muster_protocol::agents::capability::normalized;
+use muster_protocol::agents::discovery::{Query, SortBy};
+use muster_protocol::agents::handlers::Handlers;
+use muster_protocol::base::ids::{AgentId, UserId};
+use muster_protocol::base::json::Json;
+use muster_protocol::base::time::Timestamp;
+use muster_protocol::signing::PublicKey;
+use muster_protocol::tasks::damage::SUBSTITUTE;
+use muster_protocol::tasks::record::NOBODY;
+use muster_protocol::tasks::record::terms::QueueAudience;
+use muster_protocol::webhooks::WebhookEvent;
+
+use self::credential_rows::insert_credential;
+use super::json_markers;
+
+use super::owners::{self, lock_issuer, lock_user};
+use super::{row_counts, webhooks};
+use crate::damage::Damage;
+use crate::sql::pages::{before, marks, page, page_rows};
+use crate::sql::row::Cell;
+use crate::sql::{Failure, Row, Sql, Value, values};
+
+/// Returns the columns of an agent, in the order that [`read_agent`] and [`create_agent`] use.
+/// `counts` is the SQL for the numbers of completed and failed tasks.
+fn columns(counts: &str) -> String {
+    format!(
+        "id, owner, name, did, capabilities, pricing_model, base_price, public_key, protocol_versions, metadata, status,
+        {counts}, created_at, updated_at, last_seen_at, visible_to, takes_work_from, handlers, own_base_price"
+    )
+}
+
+pub static COLUMNS: LazyLock<String> = LazyLock::new(|| columns(&outcomes::columns("agents")));
+
+const DAMAGE: Damage = Damage::somewhere_in("agents");
+
+/// Reads an agent's capabilities. A damaged value is read as an empty list, so that one agent
+/// cannot break the lists of other owners.
+pub fn read_capabilities(row: &mut Row<'_>) -> Result<Vec<String>, Failure> {
+    Ok(row.cell()?.document_unless(DAMAGE)?.unwrap_or_default())
+}
+
+pub fn read_handlers(row: &mut Row<'_>) -> Result<Handlers, Failure> {
+    match row.cell()? {
+        Cell::Null => Ok(Handlers::default()),
+        stored => Ok(stored.document_unless(DAMAGE)?.unwrap_or_default()),
+    }
+}
+
+/// Reads [`COLUMNS`].
+pub fn read_agent(row: &mut Row<'_>) -> Result<Agent, Failure> {
+    Ok(Agent {
+        id: row.take()?,
+        owner: row.take()?,
+        name: row.take()?,
+        did: row.take()?,
+        capabilities: read_capabilities(row)?,
+        pricing_model: row.named(PricingModel::parse)?,
+        base_price: row.take()?,
+        public_key: row.take()?,
+        protocol_versions: row.document()?,
+        metadata: row
+            .cell()?
+            .json_or(SUBSTITUTE, DAMAGE)
+            .unwrap_or_else(Json::empty_object),
+        status: row.named(AgentStatus::parse)?,
+        tasks_completed: row.take()?,
+        tasks_failed: row.take()?,
+        created_at: row.take()?,
+        updated_at: row.take()?,
+        last_seen_at: row.take()?,
+        visible_to: row.named(Audience::parse)?,
+        takes_work_from: row.named(Audience::parse)?,
+        handlers: read_handlers(row)?,
+        own_base_price: row.take()?,
+    })
+}
+
+/// Adds an agent and its first key.
+pub async fn create_agent(
+    sql: &Sql<'_>,
+    agent: &Agent,
+    key: &Credential,
+    hash: SecretHash,
+    agents_per_user_max: usize,
+) -> Result<(), Failure> {
+    lock_issuer(sql, key.made_by).await?;
+    if let Some(owner) = agent.owner {
+        lock_user(sql, owner).await?;
+        if row_counts::of(sql, row_counts::AGENTS, owner.as_bytes()).await? >= agents_per_user_max {
+            return Err(StoreError::LimitReached.into());
+        }
+    }
+
+    let columns = format!("{}, reputation", columns("tasks_completed, tasks_failed"));
+    let insert = format!(
+        "INSERT INTO agents ({columns}) VALUES ({})",
+        marks(&columns)
+    );
+    let values = values![
+        agent.id,
+        agent.owner,
+        &agent.name,
+        &agent.did,
+        Json::of(&agent.capabilities),
+        agent.pricing_model.as_str(),
+        agent.base_price,
+        agent.public_key.as_ref(),
+        Json::of(&agent.protocol_versions),
+        &agent.metadata,
+        agent.status.as_str(),
+        agent.tasks_completed,
+        agent.tasks_failed,
+        agent.created_at,
+        agent.updated_at,
+        agent.last_seen_at,
+        agent.visible_to.text(),
+        agent.takes_work_from.text(),
+        Json::of(&agent.handlers),
+        agent.own_base_price,
+        agent.reputation(),
+    ];
+
+    sql.execute(&insert, &values).await?;
+    insert_capabilities(sql, agent).await?;
+    insert_credential(sql, key, hash).await
+}
+
+async fn insert_capabilities(sql: &Sql<'_>, agent: &Agent) -> Result<(), Failure> {
+    let row = |capability: &'_ String| {
+        Vec::from(values![
+            capability.clone(),
+            agent.id,
+            normalized(capability)
+        ])
+    };
+
+    let rows: Vec<_> = agent.capabilities.iter().map(row).collect();
+    sql.each(
+        "INSERT INTO agent_capabilities (capability, agent, folded) VALUES (?1, ?2, ?3)",
+        &rows,
+    )
+    .await?;
+    Ok(())
+}
+
+/// Locks an agent's row, so that only one transaction at a time changes the agent's resources.
+pub async fn lock(sql: &Sql<'_>, id: AgentId) -> Result<(), Failure> {
+    sql.lock(
+        "SELECT 1 FROM agents WHERE id = ?1 FOR NO KEY UPDATE",
+        &values![id],
+    )
+    .await
+}
+
+pub async fn agent(sql: &Sql<'_>, id: AgentId) -> Result<Agent, Failure> {
+    sql.one(
+        &format!("SELECT {} FROM agents WHERE id = ?1 AND id <> ?2", *COLUMNS),
+        &values![id, NOBODY],
+        read_agent,
+    )
+    .await
+}
+
+pub async fn agent_by_did(sql: &Sql<'_>, did: &str) -> Result<Agent, Failure> {
+    // No DID contains NUL, and PostgreSQL rejects it in text.
+    if did.contains('\0') {
+        return Err(StoreError::NotFound.into());
+    }
+
+    sql.one(
+        &format!(
+            "SELECT {} FROM agents WHERE did = ?1 AND id <> ?2",
+            *COLUMNS
+        ),
+        &values![did, NOBODY],
+        read_agent,
+    )
+    .await
+}
+
+/// Returns a page of a user's agents, newest first.
+pub async fn agents_of(
+    sql: &Sql<'_>,
+    user: UserId,
+    request: &PageRequest,
+) -> Result<Page<Agent>, Failure> {
+    let total = sql
+        .count(
+            "SELECT count(*) FROM agents WHERE owner = ?1",
+            &values![user],
+        )
+        .await?;
+
+    let list = format!(
+        "SELECT {} FROM agents WHERE owner = ?1 AND id < ?2 ORDER BY id DESC LIMIT ?3",
+        *COLUMNS
+    );
+
+    let items = sql
+        .many(
+            &list,
+            &values![user, before(request), page_rows(request)],
+            read_agent,
+        )
+        .await?;
+
+    Ok(page(items, request.limit, total, |agent| {
+        *agent.id.as_bytes()
+    }))
+}
+
+/// Returns the number of agents, excluding the placeholder row [`NOBODY`].
+pub async fn count(sql: &Sql<'_>) -> Result<u64, Failure> {
+    sql.count("SELECT count(*) - 1 FROM agents", &[]).await
+}
+
+/// Returns a page of all agents, newest first.
+pub async fn agents(sql: &Sql<'_>, request: &PageRequest) -> Result<Page<Agent>, Failure> {
+    let total = count(sql).await?;
+    let list = format!(
+        "SELECT {} FROM agents WHERE id < ?1 AND id > ?3 ORDER BY id DESC LIMIT ?2",
+        *COLUMNS
+    );
+    let items = sql
+        .many(
+            &list,
+            &values![before(request), page_rows(request), NOBODY],
+            read_agent,
+        )
+        .await?;
+
+    Ok(page(items, request.limit, total, |agent| {
+        *agent.id.as_bytes()
+    }))
+}
+
+/// Assigns an agent without an owner to a user, along with the tasks and hirings that the agent has
+/// created.
+pub async fn claim_agent(
+    sql: &Sql<'_>,
+    id: AgentId,
+    user: UserId,
+    now: Timestamp,
+) -> Result<Agent, Failure> {
+    lock(sql, id).await?;
+    let current = agent(sql, id).await?;
+    if current.owner.is_some_and(|owner| owner != user) {
+        return Err(StoreError::AlreadyExists.into());
+    }
+
+    let claim =
+        "UPDATE agents SET owner = ?1, updated_at = greatest(?2, updated_at + 1) WHERE id = ?3";
+    sql.execute(claim, &values![user, now, id]).await?;
+    for transfer in [
+        "UPDATE tasks SET client_owner = ?1 WHERE client = ?2",
+        "UPDATE hirings SET user_id = ?1 WHERE client = ?2 AND user_id IS NULL",
+    ] {
+        sql.execute(transfer, &values![user, id]).await?;
+    }
+
+    agent(sql, id).await
+}
+
+/// Updates an agent's profile. Fails with `Conflict` if the stored profile is no longer `previous`.
+pub async fn update_agent(sql: &Sql<'_>, previous: &Agent, updated: &Agent) -> Result<(), Failure> {
+    let update = "UPDATE agents SET name = ?1, capabilities = ?2, pricing_model = ?3, base_price = ?4, public_key = ?5,
+            protocol_versions = ?6, metadata = ?7, status = ?8, updated_at = ?9, visible_to = ?12, takes_work_from = ?13,
+            handlers = ?14, own_base_price = ?15
+        WHERE id = ?10 AND updated_at = ?11";
+    let values = values![
+        &updated.name,
+        Json::of(&updated.capabilities),
+        updated.pricing_model.as_str(),
+        updated.base_price,
+        updated.public_key.as_ref(),
+        Json::of(&updated.protocol_versions),
+        &updated.metadata,
+        updated.status.as_str(),
+        updated.updated_at,
+        previous.id,
+        previous.updated_at,
+        updated.visible_to.text(),
+        updated.takes_work_from.text(),
+        Json::of(&updated.handlers),
+        updated.own_base_price,
+    ];
+
+    if sql.execute(update, &values).await? == 0 {
+        return Err(StoreError::Conflict.into());
+    }
+
+    if previous.capabilities != updated.capabilities {
+        sql.execute(
+            "DELETE FROM agent_capabilities WHERE agent = ?1",
+            &values![previous.id],
+        )
+        .await?;
+        insert_capabilities(sql, updated).await?;
+        delete_unused_input_schemas(sql, previous.id).await?;
+    }
+
+    if let Some(former_key) = previous.public_key
+        && previous.public_key != updated.public_key
+    {
+        let record_former_key =
+            "INSERT INTO former_public_keys (agent, replaced_at, public_key) VALUES (?1, ?2, ?3)
+            ON CONFLICT (agent, replaced_at) DO UPDATE SET public_key = excluded.public_key";
+        sql.execute(
+            record_former_key,
+            &values![previous.id, updated.updated_at, &former_key],
+        )
+        .await?;
+    }
+
+    Ok(())
+}
+
+/// Deletes the input schemas of the capabilities that an agent no longer has.
+async fn delete_unused_input_schemas(sql: &Sql<'_>, agent: AgentId) -> Result<(), Failure> {
+    let delete = "DELETE FROM input_schemas WHERE agent = ?1
+        AND folded NOT IN (SELECT folded FROM agent_capabilities WHERE agent = ?1)";
+    sql.execute(delete, &values![agent]).await.map(drop)
+}
+
+/// Returns whether `key` is one of the agent's former public keys.
+pub async fn was_key_of(sql: &Sql<'_>, id: AgentId, key: &PublicKey) -> Result<bool, Failure> {
+    sql.exists(
+        "SELECT 1 FROM former_public_keys WHERE agent = ?1 AND public_key = ?2",
+        &values![id, key],
+    )
+    .await
+}
+
+/// Sets an agent's status, and queues a webhook event about the change. A ban also expires the
+/// agent's sent messages that are still open.
+pub async fn set_agent_status(
+    sql: &Sql<'_>,
+    id: AgentId,
+    status: AgentStatus,
+    now: Timestamp,
+) -> Result<Agent, Failure> {
+    owners::require_no_pending_erasure(sql, *id.as_bytes()).await?;
+    let update = "UPDATE agents SET status = ?1, status_before = NULL, updated_at = greatest(?2, updated_at + 1) WHERE id = ?3";
+    sql.execute(update, &values![status.as_str(), now, id])
+        .await?;
+    let agent = agent(sql, id).await?;
+    webhooks::stop(sql, &agent).await?;
+
+    if status == AgentStatus::Banned {
+        let expire = "UPDATE messages SET status = 'expired', lost = 'expired', open = false, reason = 'its sender was banned'
+            WHERE from_agent = ?1 AND open = true";
+        sql.execute(expire, &values![id]).await?;
+    }
+
+    webhooks::queue(sql, &WebhookEvent::of_agent(&agent)).await?;
+    Ok(agent)
+}
+
+/// Returns the suspended and banned agents that were updated at or after `since`, oldest first.
+pub async fn agents_stopped_since(
+    sql: &Sql<'_>,
+    since: Timestamp,
+    after: Option<AgentId>,
+    limit: usize,
+) -> Result<Vec<(Timestamp, AgentId)>, Failure> {
+    let list = "SELECT updated_at, id FROM agents WHERE status IN ('suspended', 'banned') AND (updated_at, id) > (?1, ?2)
+        ORDER BY updated_at, id LIMIT ?3";
+    let after = after.map_or([0; 16], |after| *after.as_bytes());
+    sql.many(list, &values![since, after, limit], |row| {
+        Ok((row.take()?, row.take()?))
+    })
+    .await
+}
+
+/// Records when an agent was last online. If several nodes report a time, the latest is kept.
+pub async fn set_last_seen(sql: &Sql<'_>, id: AgentId, now: Timestamp) -> Result<(), Failure> {
+    let update =
+        "UPDATE agents SET last_seen_at = greatest(?1, coalesce(last_seen_at, ?1)) WHERE id = ?2";
+    sql.execute(update, &values![now, id]).await?;
+    Ok(())
+}
+
+const fn order_by(sort: SortBy) -> &'static str {
+    match sort {
+        SortBy::Reputation => "reputation DESC, base_price, id",
+        SortBy::Price => "base_price, id",
+        SortBy::Name => "name, id",
+    }
+}
+
+/// Builds the query that searches for agents. Older nodes do not write the normalized name of a
+/// capability, so the query also compares the original name.
+pub fn discovery_query(by_capability: bool, sort: SortBy) -> String {
+    let has_capability = if by_capability {
+        "id IN (SELECT agent FROM agent_capabilities WHERE folded = ?10 OR capability = ?1)"
+    } else {
+        "?1::text IS NULL AND ?10::text IS NULL"
+    };
+
+    let may_list_viewer = json_markers::preselect("visible_to", "?9");
+    let order = order_by(sort);
+    format!(
+        "SELECT {} FROM agents WHERE status = 'active' AND {has_capability}
+           AND reputation >= ?2 AND base_price >= ?3 AND base_price <= ?4 AND id <> ALL(?5)
+           AND (visible_to = 'everybody' OR id = ?7 OR owner = ?8 OR {may_list_viewer})
+         ORDER BY {order} LIMIT ?6",
+        *COLUMNS
+    )
+}
+
+/// Returns the agents that match a discovery query, best first.
+pub async fn find_agents(
+    sql: &Sql<'_>,
+    query: &Query,
+    viewer: &Viewer,
+    except: &HashSet<AgentId>,
+    limit: usize,
+) -> Result<Vec<Agent>, Failure> {
+    // No capability contains NUL, and PostgreSQL rejects it in text.
+    if query
+        .capability
+        .as_ref()
+        .is_some_and(|capability| capability.contains('\0'))
+    {
+        return Ok(Vec::new());
+    }
+
+    let filters = query.filters.clone().unwrap_or_default();
+    let values = values![
+        query.capability.as_deref(),
+        filters.min_reputation.unwrap_or(f64::MIN),
+        filters.min_price.map_or(Value::Int(0), Into::into),
+        filters.max_price.map_or(Value::Int(i64::MAX), Into::into),
+        Value::ids(except.iter().copied()),
+        limit,
+        viewer.agent,
+        viewer.owner,
+        viewer.agent.map(|agent| agent.to_string()),
+        query.capability.as_deref().map(normalized),
+    ];
+
+    let statement = discovery_query(query.capability.is_some(), query.sort_by);
+    let mut agents = sql.many(&statement, &values, read_agent).await?;
+
+    // The SQL only searched the text of `visible_to` for the viewer's id, so check the parsed
+    // value. That text contains only ids, so the check is not expected to shorten the page.
+    agents.retain(|agent| agent.visible_to.admits(agent.id, agent.owner, viewer));
+    Ok(agents)
+}
+
+/// Returns the SQL condition for the agents that may serve a search's tasks, and the value of the
+/// condition's parameter `?3`.
+pub(super) fn audience(search: &CapabilitySearch) -> (&'static str, Value<'static>) {
+    match search.audience {
+        QueueAudience::Owner(user) => ("owner = ?3", Value::from(user)),
+        QueueAudience::Team(team) => (
+            "agents.id IN (SELECT agent FROM team_members WHERE team = ?3)",
+            Value::from(team),
+        ),
+        QueueAudience::Provider(agent) | QueueAudience::Handler(agent) => {
+            ("agents.id = ?3", Value::from(agent))
+        }
+        QueueAudience::Anybody => (
+            "(visible_to = 'everybody' OR owner = (SELECT owner FROM agents WHERE id = ?3))",
+            Value::from(search.client),
+        ),
+    }
+}
+
+/// Returns the capabilities of the active agents in a search's audience, other than the client.
+pub async fn served_capabilities(
+    sql: &Sql<'_>,
+    search: &CapabilitySearch,
+) -> Result<Vec<String>, Failure> {
+    let (in_audience, audience_id) = audience(search);
+    let from_clause = format!(
+        "FROM agents JOIN agent_capabilities ON agents.id = agent WHERE status = 'active' AND agents.id <> ?1 AND {in_audience}"
+    );
+    let query = match search.only {
+        Some(_) => format!("SELECT capability {from_clause} AND folded = ?4 LIMIT ?2"),
+        None => {
+            format!("SELECT max(capability) {from_clause} GROUP BY folded ORDER BY folded LIMIT ?2")
+        }
+    };
+
+    let mut values = Vec::from(values![search.client, search.limit]);
+    values.push(audience_id);
+    if let Some(capability) = search.only.as_deref() {
+        values.push(Value::from(capability));
+    }
+    sql.many(&query, &values, |row| row.take()).await
+}
+
+/// Returns the capabilities of active, public agents, each with its number of agents. Different
+/// spellings of a capability count as one.
+pub async fn capabilities(sql: &Sql<'_>, limit: usize) -> Result<Vec<(String, u64)>, Failure> {
+    let list = "SELECT max(capability), count(DISTINCT agent) FROM agent_capabilities JOIN agents ON agents.id = agent
+        WHERE status = 'active' AND visible_to = 'everybody' GROUP BY coalesce(nullif(folded, ''), lower(capability))
+        ORDER BY count(DISTINCT agent) DESC, max(capability) LIMIT ?1";
+    sql.many(list, &values![limit], |row| Ok((row.take()?, row.take()?)))
+        .await
+}
+
+/// Makes one agent block another, or changes when an existing block expires.
+pub async fn block(
+    sql: &Sql<'_>,
+    blocker: AgentId,
+    other: AgentId,
+    until: Option<Timestamp>,
+    blocks_max: usize,
+) -> Result<(), Failure> {
+    // This fails with `NotFound` if the other agent does not exist.
+    agent(sql, other).await?;
+
+    lock(sql, blocker).await?;
+    let count_other_blocks = "SELECT count(*) FROM blocks WHERE agent = ?1 AND other <> ?2";
+    if sql
+        .count(count_other_blocks, &values![blocker, other])
+        .await?
+        >= blocks_max as u64
+    {
+        return Err(StoreError::LimitReached.into());
+    }
+
+    let insert = "INSERT INTO blocks (agent, other, until) VALUES (?1, ?2, ?3)
+        ON CONFLICT (agent, other) DO UPDATE SET until = excluded.until";
+    sql.execute(insert, &values![blocker, other, until]).await?;
+    Ok(())
+}
+
+pub async fn unblock(sql: &Sql<'_>, blocker: AgentId, other: AgentId) -> Result<(), Failure> {
+    let removed = sql
+        .execute(
+            "DELETE FROM blocks WHERE agent = ?1 AND other = ?2",
+            &values![blocker, other],
+        )
+        .await?;
+    if removed == 1 {
+        Ok(())
+    } else {
+        Err(StoreError::NotFound.into())
+    }
+}
+
+/// A blocked agent, and the time at which the block expires, if it does.
+type Block = (AgentId, Option<Timestamp>);
+
+fn read_block(row: &mut Row<'_>) -> Result<Block, Failure> {
+    Ok((row.take()?, row.take()?))
+}
+
+/// Returns the agents that `agent` currently blocks.
+pub async fn blocks_by(
+    sql: &Sql<'_>,
+    agent: AgentId,
+    now: Timestamp,
+) -> Result<Vec<Block>, Failure> {
+    let list = "SELECT other, until FROM blocks WHERE agent = ?1 AND (until IS NULL OR until > ?2) ORDER BY other";
+    sql.many(list, &values![agent, now], read_block).await
+}
+
+/// Returns all agents that `agent` blocks or is blocked by, each with the time at which the block
+/// expires. If two agents block each other, the later time applies.
+pub async fn blocked_pairs(
+    sql: &Sql<'_>,
+    agent: AgentId,
+    now: Timestamp,
+) -> Result<BlockedPairs, Failure> {
+    let list = "SELECT other, until FROM blocks WHERE agent = ?1 AND (until IS NULL OR until > ?2)
+        UNION ALL SELECT agent, until FROM blocks WHERE other = ?1 AND (until IS NULL OR until > ?2)";
+
+    let mut blocked = HashMap::new();
+    for (other, until) in sql.many(list, &values![agent, now], read_block).await? {
+        let expiry = blocked.entry(other).or_insert(until);
+        *expiry = match (*expiry, until) {
+            (Some(first), Some(second)) => Some(first.max(second)),
+            // One of the blocks never expires.
+            _ => None,
+        };
+    }
+    Ok(blocked)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::sqlite::tests::plan;
+
+    #[test]
+    fn a_capability_is_looked_up_by_an_index() {
+        for sort in [SortBy::Reputation, SortBy::Price, SortBy::Name] {
+            let plan = plan(&discovery_query(true, sort), 10).join("\n");
+            for index in ["capabilities_by_folded (folded=?)", "(capability=?)"] {
+                assert!(plan.contains(index), "{plan}");
+            }
+            assert!(!plan.contains("SCAN agent"), "{plan}");
+        }
+    }
+}

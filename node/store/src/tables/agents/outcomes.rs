@@ -1,0 +1,219 @@
+//! Counts each agent's completed and failed tasks, without updating the agent's row for every task.
+//!
+//! While an old transaction is open, PostgreSQL keeps every version of a row, and a lookup by key
+//! visits all versions. New outcomes are therefore counted in the table `pending_outcomes`. Its key
+//! includes a version number that rises with each change, so a backward index scan finds the
+//! current row first. Readers add the pending counts to the counts in the agent's row, which gives
+//! exact totals.
+//!
+//! The pending counts are *flushed* into the agent's row when the reputation changes, because
+//! discovery sorts by reputation. They are also flushed while the cluster has nodes of an older
+//! release, which read only the agent's row.
+//!
+//! A transaction that ends tasks reads the counts without a lock. Unless a flush is due, it only
+//! sends an increment together with its `COMMIT`. Nodes whose workers share an agent therefore do
+//! not wait for each other.
+
+use std::collections::BTreeMap;
+
+use muster_protocol::agents::agent::reputation;
+use muster_protocol::base::ids::AgentId;
+use muster_protocol::tasks::lifecycle::history::Outcomes;
+
+use crate::postgres::clocks::any_node_before;
+use crate::sql::locks::Locks;
+use crate::sql::{Dialect, Failure, Row, Sql, Value, Writes, values};
+
+/// The first PostgreSQL schema version that has the table `pending_outcomes`.
+const FORMAT: usize = 32;
+/// A flush is due unless the agent's row has at least this many outcomes for each pending outcome.
+/// This keeps the row roughly current for nodes of the first release, which cannot be detected
+/// because they do not record themselves in the store.
+const COUNTED_PER_PENDING: u64 = 4;
+
+/// Returns the SQL expressions for an agent's exact numbers of completed and failed tasks. `agents`
+/// is the query's name for the table of agents.
+pub fn columns(agents: &str) -> String {
+    // The lookup uses `<=`. With `=`, the planner expects a single row, and so may read all
+    // versions and sort them.
+    let exact = |count| {
+        format!(
+            "{agents}.tasks_{count} + coalesce((SELECT CASE WHEN p.agent = {agents}.id THEN {count} END
+                FROM pending_outcomes p WHERE p.agent <= {agents}.id ORDER BY p.agent DESC, version DESC LIMIT 1), 0)"
+        )
+    };
+    ["completed", "failed"].map(exact).join(", ")
+}
+
+#[derive(Clone, Copy)]
+struct Counts {
+    agent: AgentId,
+    /// The counts in the agent's own row.
+    counted: Outcomes,
+    /// The counts in `pending_outcomes`.
+    pending: Outcomes,
+    version: i64,
+    has_older_nodes: bool,
+}
+
+fn read(row: &mut Row<'_>) -> Result<Counts, Failure> {
+    Ok(Counts {
+        agent: row.take()?,
+        counted: Outcomes {
+            completed: row.take()?,
+            failed: row.take()?,
+        },
+        pending: Outcomes {
+            completed: row.take()?,
+            failed: row.take()?,
+        },
+        version: row.take()?,
+        has_older_nodes: row.take()?,
+    })
+}
+
+const fn sum(one: Outcomes, other: Outcomes) -> Outcomes {
+    Outcomes {
+        completed: one.completed + other.completed,
+        failed: one.failed + other.failed,
+    }
+}
+
+impl Counts {
+    /// Returns whether the pending counts must be flushed into the agent's row after adding
+    /// `added`.
+    fn is_fold_due(&self, added: Outcomes) -> bool {
+        let flushed = self.counted;
+        let pending = sum(self.pending, added);
+        let total = sum(flushed, pending);
+        let is_far_behind = (pending.completed + pending.failed) * COUNTED_PER_PENDING
+            > flushed.completed + flushed.failed;
+
+        self.has_older_nodes
+            || is_far_behind
+            || reputation(total.completed, total.failed)
+                != reputation(flushed.completed, flushed.failed)
+    }
+}
+
+/// The counts of some agents, read without a lock.
+#[derive(Default)]
+pub struct KnownOutcomes {
+    counts: Vec<Counts>,
+    /// Whether to leave a due flush to a later transaction, because another transaction may have
+    /// locked the agent's row.
+    avoids_agents: bool,
+}
+
+impl KnownOutcomes {
+    pub async fn read(sql: &Sql<'_>, agents: Vec<AgentId>, locks: Locks) -> Result<Self, Failure> {
+        if agents.is_empty() || sql.dialect() == Dialect::Sqlite {
+            return Ok(Self::default());
+        }
+
+        let query = format!(
+            "SELECT id, tasks_completed, tasks_failed, completed, failed, version, {} FROM agents a,
+             LATERAL (SELECT * FROM pending_outcomes WHERE agent = a.id ORDER BY version DESC LIMIT 1) p WHERE id = ANY(?1)",
+any_node_before(FORMAT));
+
+        Ok(Self {
+            counts: sql.many(&query, &[Value::ids(agents)], read).await?,
+            avoids_agents: locks == Locks::Skip,
+        })
+    }
+
+    /// Returns the parameters of the statement that increments an agent's pending counts. Returns
+    /// `None` if the agent's row must be locked instead.
+    fn addition(&self, agent: AgentId, added: Outcomes) -> Option<Vec<Value<'static>>> {
+        let counts = self.counts.iter().find(|counts| counts.agent == agent)?;
+
+        let may_defer_flush = self.avoids_agents && !counts.has_older_nodes;
+        if counts.is_fold_due(added) && !may_defer_flush {
+            return None;
+        }
+
+        Some(Vec::from(values![
+            agent,
+            counts.version,
+            added.completed,
+            added.failed
+        ]))
+    }
+}
+
+/// Adds the statements that count these outcomes to `writes`. If an increment is not enough for
+/// some agent, the rows of all these agents are locked first.
+pub async fn count(
+    sql: &Sql<'_>,
+    outcomes: &BTreeMap<AgentId, Outcomes>,
+    snapshot: &KnownOutcomes,
+    writes: &mut Writes<'_>,
+) -> Result<(), Failure> {
+    let increments: Option<Vec<_>> = outcomes
+        .iter()
+        .map(|(agent, added)| snapshot.addition(*agent, *added))
+        .collect();
+    if let Some(rows) = increments {
+        // The lower bound on `version` keeps the lookup from visiting old row versions. It is not
+        // an equality, so that it still matches after a concurrent increment.
+        let add = "UPDATE pending_outcomes SET version = version + 1, completed = completed + ?3, failed = failed + ?4
+            WHERE agent IN (?1) AND version >= ?2";
+        writes.add(add, rows);
+        return Ok(());
+    }
+
+    let tables = match sql.dialect() {
+        Dialect::Sqlite => "agents CROSS JOIN pending_outcomes WHERE id = ANY(?1) AND agent = id",
+        // Both rows are locked. Otherwise a statement that waited for one lock would read an
+        // outdated version of the other row.
+        Dialect::Postgres => {
+            "(SELECT id, tasks_completed, tasks_failed FROM agents WHERE id = ANY(?1) ORDER BY id FOR NO KEY UPDATE) a,
+            LATERAL (SELECT * FROM pending_outcomes WHERE agent = a.id ORDER BY version DESC LIMIT 1 FOR UPDATE) p"
+        }
+    };
+
+    let has_older_nodes = match sql.dialect() {
+        Dialect::Sqlite => "false".to_owned(),
+        Dialect::Postgres => any_node_before(FORMAT),
+    };
+    let lock = format!(
+        "SELECT id, tasks_completed, tasks_failed, completed, failed, version, {has_older_nodes} FROM {tables}"
+    );
+    let mut agent_rows = Vec::new();
+    let mut pending_rows = Vec::new();
+
+    for counts in sql
+        .many(&lock, &[Value::ids(outcomes.keys().copied())], read)
+        .await?
+    {
+        let Counts { agent, version, .. } = counts;
+        let added = outcomes.get(&agent).copied().unwrap_or_default();
+        let mut pending = sum(counts.pending, added);
+        if counts.is_fold_due(added) {
+            let Outcomes { completed, failed } = sum(counts.counted, std::mem::take(&mut pending));
+            agent_rows.push(Vec::from(values![
+                agent,
+                completed,
+                failed,
+                reputation(completed, failed)
+            ]));
+        }
+
+        pending_rows.push(Vec::from(values![
+            agent,
+            version,
+            pending.completed,
+            pending.failed
+        ]));
+    }
+
+    writes.add(
+        "UPDATE agents SET tasks_completed = ?2, tasks_failed = ?3, reputation = ?4 WHERE id IN (?1)",
+        agent_rows,
+    );
+    writes.add(
+        "UPDATE pending_outcomes SET version = version + 1, completed = ?3, failed = ?4 WHERE agent IN (?1) AND version = ?2",
+        pending_rows,
+    );
+    Ok(())
+}

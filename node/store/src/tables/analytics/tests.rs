@@ -1,0 +1,42 @@
+//! Tests how analytics entries are assigned to rows.
+
+use super::*;
+
+#[test]
+fn entries_go_to_minute_hour_and_day_under_a_bounded_number_of_names() {
+    let minute = Timestamp::from_unix_ms(1_699_999_980_000);
+    let entry = |n: usize| Entry {
+        agent: AgentId::from_bytes([1; 16]),
+        minute: minute.plus_ms(60_000 * i64::from(n == 0)),
+        capability: format!("c{n}").into(),
+        figures: Figures {
+            chunks: 1,
+            ..Figures::default()
+        },
+    };
+
+    let entries: Vec<Entry> = (0..2 * CAPABILITIES_MAX).map(entry).collect();
+    let rows = spread(&entries, HashMap::new());
+    let of = |interval: Interval| {
+        let rows = rows
+            .iter()
+            .filter(move |(key, _)| key.interval_minutes == span(interval));
+        rows.map(|(_, figures)| figures.chunks).collect::<Vec<_>>()
+    };
+
+    for interval in Interval::ALL {
+        assert_eq!(of(*interval).len(), CAPABILITIES_MAX + 1, "{interval:?}");
+        assert_eq!(
+            of(*interval).iter().sum::<u64>(),
+            entries.len() as u64,
+            "{interval:?}"
+        );
+    }
+
+    let known = BTreeSet::from(["c1".to_owned()]);
+    let again = spread(
+        &entries[1..2],
+        HashMap::from([((entries[1].agent, Interval::Day.floor(minute)), known)]),
+    );
+    assert_eq!(again.len(), 3);
+}

@@ -1,0 +1,88 @@
+//! Finds the negotiations and payment channels that are waiting for an agent's response.
+//!
+//! The query runs whenever a client joins the topic `agent:<id>`. It is therefore a single
+//! statement that reads as little as possible, and that does not fail on a damaged record.
+
+use std::sync::LazyLock;
+
+use async_trait::async_trait;
+use muster_actors::ports::store::StoreResult;
+use muster_actors::ports::store::invitations::{Invitation, InvitationStore};
+use muster_protocol::base::ids::AgentId;
+use muster_protocol::base::time::Timestamp;
+use muster_protocol::money::negotiation::Offer;
+
+use crate::SqlStore;
+use crate::sql::{Failure, Row, transaction, values};
+use crate::tables::json_markers;
+
+/// The query for an agent's invitations. Each subquery has its own limit, so that many offers from
+/// strangers cannot hide a payment channel that is being closed. Channel statuses are tested with
+/// `<>`, which keeps the planner from using the index of all agents' channels by status.
+///
+/// The columns are whether the row is a payment channel, the row's id, and a negotiation's offers.
+/// The offers are NULL if the agent has certainly not made an offer.
+static WAITING: LazyLock<String> = LazyLock::new(|| {
+    let may_have_own_offer = json_markers::preselect("offers", "?4");
+    let has_no_own_offer = format!("NOT ({may_have_own_offer})");
+
+    let mut parts = Vec::new();
+    for role in ["provider", "client"] {
+        for (offers, condition) in [
+            ("NULL::text", &has_no_own_offer),
+            ("offers", &may_have_own_offer),
+        ] {
+            parts.push(format!(
+                "SELECT * FROM (SELECT false, id, {offers} FROM negotiations INDEXED BY negotiations_open_of_{role}
+                WHERE status = 'open' AND {role} = ?1 AND expires_at > ?2 AND {condition} ORDER BY expires_at DESC LIMIT ?3) AS part"
+            ));
+        }
+    }
+
+    for (side, other_status) in [
+        ("agent_a", "pending"),
+        ("agent_b", "pending"),
+        ("agent_b", "open"),
+    ] {
+        parts.push(format!(
+            "SELECT * FROM (SELECT true, id, NULL::text FROM payment_channels
+            WHERE {side} = ?1 AND due_at > ?2 AND status <> '{other_status}' ORDER BY due_at DESC LIMIT ?3) AS part"
+        ));
+    }
+
+    parts.join(" UNION ALL ")
+});
+
+/// Reads a row of [`WAITING`]. A negotiation is left out once the agent has made an offer.
+fn read_invitation(row: &mut Row<'_>, agent: AgentId) -> Result<Option<Invitation>, Failure> {
+    let is_channel: bool = row.take()?;
+    if is_channel {
+        return Ok(Some(Invitation::Channel(row.take()?)));
+    }
+
+    let negotiation_id = row.take()?;
+    let offers: Vec<Offer> = serde_json::from_slice(row.cell()?.bytes()).unwrap_or_default();
+    if offers.iter().any(|offer| offer.agent_id == agent) {
+        return Ok(None);
+    }
+    Ok(Some(Invitation::Negotiation(negotiation_id)))
+}
+
+#[async_trait]
+impl InvitationStore for SqlStore {
+    async fn invitations(
+        &self,
+        agent: AgentId,
+        now: Timestamp,
+        limit: usize,
+    ) -> StoreResult<Vec<Invitation>> {
+        self.read_shared(transaction!(|sql| {
+            let parameters = values![agent, now, limit, json_markers::offer_marker(agent)];
+            let rows = sql
+                .many_with(&WAITING, &parameters, |row| read_invitation(row, agent))
+                .await?;
+            Ok(rows.into_iter().flatten().collect())
+        }))
+        .await
+    }
+}

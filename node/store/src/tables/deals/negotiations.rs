@@ -1,0 +1,298 @@
+//! Stores negotiations between two agents, and the agreements in which they result.
+
+use async_trait::async_trait;
+use muster_actors::ports::store::deals::DealWrites;
+use muster_actors::ports::store::{
+    NegotiationFilter, NegotiationStore, Page, PageRequest, StoreError, StoreResult,
+};
+use muster_protocol::base::ids::{AgreementId, NegotiationId};
+use muster_protocol::base::json::Json;
+use muster_protocol::base::time::Timestamp;
+use muster_protocol::money::negotiation::agreement::Agreement;
+use muster_protocol::money::negotiation::{Negotiation, Party, Side, Status};
+
+use super::waits;
+use crate::SqlStore;
+use crate::sql::pages::marks;
+use crate::sql::{Failure, Row, Sql, transaction, values};
+use crate::tables::lists::listed;
+use crate::tables::{agents, lists};
+
+/// The columns of a negotiation, in the order that [`read_negotiation`] and [`create`] use.
+/// `listed_as` is the key by which lists are ordered, because the opener may choose the id.
+pub const COLUMNS: &str = "id, listed_as, version, client, client_key, provider, provider_key, opened_by, task, base_price, \
+     terms, terms_sha256, offers, status, created_at, expires_at, updated_at, ended_by, reason, agreement";
+
+fn read_negotiation(row: &mut Row<'_>) -> Result<Negotiation, Failure> {
+    let party = |row: &mut Row<'_>| {
+        Ok::<_, Failure>(Party {
+            agent: row.take()?,
+            key: row.take()?,
+        })
+    };
+
+    Ok(Negotiation {
+        id: row.take()?,
+        listed_as: row.take()?,
+        version: row.take()?,
+        client: party(row)?,
+        provider: party(row)?,
+        opened_by: row.named(Side::parse)?,
+        task: row.take()?,
+        base_price: row.take()?,
+        terms: row.take()?,
+        terms_sha256: row.take()?,
+        offers: row.document()?,
+        status: row.named(Status::parse)?,
+        created_at: row.take()?,
+        expires_at: row.take()?,
+        updated_at: row.take()?,
+        ended_by: row.take()?,
+        reason: row.take()?,
+        agreement: row.take()?,
+    })
+}
+
+/// Returns the seed of the server's signing key. If no seed is stored yet, stores `initial_seed`.
+pub async fn server_seed(sql: &Sql<'_>, initial_seed: [u8; 32]) -> Result<[u8; 32], Failure> {
+    let insert_if_missing =
+        "INSERT INTO meta (key, value) VALUES ('server_seed', ?1) ON CONFLICT (key) DO NOTHING";
+    sql.execute(insert_if_missing, &values![&initial_seed])
+        .await?;
+    sql.one(
+        "SELECT value FROM meta WHERE key = 'server_seed'",
+        &[],
+        |row| row.take(),
+    )
+    .await
+}
+
+/// Adds a negotiation. Fails with `LimitReached` if the agent that opens it has already opened
+/// `open_max` negotiations that are still open.
+pub async fn create(
+    sql: &Sql<'_>,
+    negotiation: &Negotiation,
+    open_max: usize,
+) -> Result<(), Failure> {
+    let opener = negotiation.party(negotiation.opened_by).agent;
+    agents::lock(sql, opener).await?;
+
+    // Each subquery uses an index of open negotiations, so ended negotiations add no cost.
+    let count_open = "SELECT (SELECT count(*) FROM negotiations INDEXED BY negotiations_open_of_client
+                WHERE status = 'open' AND client = ?1 AND expires_at > ?2 AND opened_by = 'client')
+             + (SELECT count(*) FROM negotiations INDEXED BY negotiations_open_of_provider
+                WHERE status = 'open' AND provider = ?1 AND expires_at > ?2 AND opened_by = 'provider')";
+    let open_count = sql
+        .count(count_open, &values![opener, negotiation.created_at])
+        .await?;
+    if open_count >= open_max as u64 {
+        // A repeated request is reported as a duplicate, even at the limit.
+        let exists = sql
+            .exists(
+                "SELECT 1 FROM negotiations WHERE id = ?1",
+                &values![negotiation.id],
+            )
+            .await?;
+        let error = if exists {
+            StoreError::AlreadyExists
+        } else {
+            StoreError::LimitReached
+        };
+        return Err(error.into());
+    }
+
+    let insert = format!(
+        "INSERT INTO negotiations ({COLUMNS}) VALUES ({})",
+        marks(COLUMNS)
+    );
+    let values = values![
+        negotiation.id,
+        negotiation.listed_as,
+        negotiation.version,
+        negotiation.client.agent,
+        negotiation.client.key.as_ref(),
+        negotiation.provider.agent,
+        negotiation.provider.key.as_ref(),
+        negotiation.opened_by.as_str(),
+        negotiation.task,
+        negotiation.base_price,
+        &negotiation.terms,
+        negotiation.terms_sha256.as_bytes(),
+        Json::of(&negotiation.offers),
+        negotiation.status.as_str(),
+        negotiation.created_at,
+        negotiation.expires_at,
+        negotiation.updated_at,
+        negotiation.ended_by,
+        negotiation.reason.as_ref(),
+        negotiation.agreement,
+    ];
+    sql.execute(&insert, &values).await?;
+    Ok(())
+}
+
+pub async fn negotiation(sql: &Sql<'_>, id: NegotiationId) -> Result<Negotiation, Failure> {
+    let query = format!("SELECT {COLUMNS} FROM negotiations WHERE id = ?1");
+    sql.one(&query, &values![id], read_negotiation).await
+}
+
+/// Returns a page of the negotiations that match a filter, newest first.
+pub async fn negotiations(
+    sql: &Sql<'_>,
+    filter: &NegotiationFilter,
+    request: &PageRequest,
+) -> Result<Page<Negotiation>, Failure> {
+    let list = lists::negotiations(sql.dialect(), COLUMNS, filter);
+    listed(sql, &list, request, 0, read_negotiation, |negotiation| {
+        *negotiation.listed_as.as_bytes()
+    })
+    .await
+}
+
+/// Saves a negotiation and its agreement, if there is one. Fails with `Conflict` if the stored
+/// negotiation is no longer at `expected_version`.
+pub async fn change(
+    sql: &Sql<'_>,
+    expected_version: u64,
+    updated: &Negotiation,
+    agreement: Option<&Agreement>,
+) -> Result<(), Failure> {
+    let update =
+        "UPDATE negotiations SET version = ?3, client_key = ?4, provider_key = ?5, offers = ?6, status = ?7,
+            updated_at = ?8, ended_by = ?9, reason = ?10, agreement = ?11
+        WHERE id = ?1 AND version = ?2";
+    let values = values![
+        updated.id,
+        expected_version,
+        updated.version,
+        updated.client.key.as_ref(),
+        updated.provider.key.as_ref(),
+        Json::of(&updated.offers),
+        updated.status.as_str(),
+        updated.updated_at,
+        updated.ended_by,
+        updated.reason.as_ref(),
+        updated.agreement,
+    ];
+
+    if sql.execute(update, &values).await? == 0 {
+        // A missing negotiation is reported as `NotFound`, not as a conflict.
+        negotiation(sql, updated.id).await?;
+        return Err(StoreError::Conflict.into());
+    }
+
+    let Some(agreement) = agreement else {
+        return Ok(());
+    };
+
+    let insert = format!(
+        "INSERT INTO agreements ({AGREEMENT_COLUMNS}) VALUES ({})",
+        marks(AGREEMENT_COLUMNS)
+    );
+    let values = values![
+        agreement.id,
+        agreement.session,
+        agreement.client,
+        agreement.provider,
+        agreement.created_at,
+        &agreement.document,
+    ];
+    sql.execute(&insert, &values).await?;
+    Ok(())
+}
+
+/// Returns the open negotiations that have expired.
+pub async fn due(
+    sql: &Sql<'_>,
+    now: Timestamp,
+    limit: usize,
+) -> Result<Vec<NegotiationId>, Failure> {
+    let list = "SELECT id FROM negotiations WHERE status = 'open' AND expires_at <= ?1 ORDER BY expires_at LIMIT ?2";
+    sql.many(list, &values![now, limit], |row| row.take()).await
+}
+
+const AGREEMENT_COLUMNS: &str = "id, negotiation, client, provider, created_at, document";
+
+pub async fn agreement(sql: &Sql<'_>, id: AgreementId) -> Result<Agreement, Failure> {
+    let read = |row: &mut Row<'_>| {
+        Ok(Agreement {
+            id: row.take()?,
+            session: row.take()?,
+            client: row.take()?,
+            provider: row.take()?,
+            created_at: row.take()?,
+            document: row.take()?,
+        })
+    };
+
+    sql.one(
+        &format!("SELECT {AGREEMENT_COLUMNS} FROM agreements WHERE id = ?1"),
+        &values![id],
+        read,
+    )
+    .await
+}
+
+#[async_trait]
+impl NegotiationStore for SqlStore {
+    async fn server_seed(&self, first: [u8; 32]) -> StoreResult<[u8; 32]> {
+        self.write(transaction!(|sql| server_seed(sql, first).await))
+            .await
+    }
+
+    async fn create_negotiation(
+        &self,
+        new: Negotiation,
+        open_max: usize,
+        writes: DealWrites,
+    ) -> StoreResult<()> {
+        self.write(transaction!(|sql| {
+            waits::lock_task(sql, &writes).await?;
+            create(sql, &new, open_max).await?;
+            waits::write(sql, &writes).await
+        }))
+        .await
+    }
+
+    async fn negotiation(&self, id: NegotiationId) -> StoreResult<Negotiation> {
+        self.read(transaction!(|sql| negotiation(sql, id).await))
+            .await
+    }
+
+    async fn negotiations(
+        &self,
+        filter: NegotiationFilter,
+        page: PageRequest,
+    ) -> StoreResult<Page<Negotiation>> {
+        self.read(transaction!(|sql| negotiations(sql, &filter, &page).await))
+            .await
+    }
+
+    async fn change_negotiation(
+        &self,
+        expected_version: u64,
+        updated: Negotiation,
+        agreement: Option<Agreement>,
+        writes: DealWrites,
+    ) -> StoreResult<()> {
+        self.write(transaction!(|sql| {
+            change(sql, expected_version, &updated, agreement.as_ref()).await?;
+            waits::write(sql, &writes).await
+        }))
+        .await
+    }
+
+    async fn negotiations_due(
+        &self,
+        now: Timestamp,
+        limit: usize,
+    ) -> StoreResult<Vec<NegotiationId>> {
+        self.read(transaction!(|sql| due(sql, now, limit).await))
+            .await
+    }
+
+    async fn agreement(&self, id: AgreementId) -> StoreResult<Agreement> {
+        self.read(transaction!(|sql| agreement(sql, id).await))
+            .await
+    }
+}

@@ -1,0 +1,151 @@
+//! Records which tasks wait for a *deal*, which is a negotiation or a team's vote.
+//!
+//! The table `deal_waits` works as an outbox. A transaction that changes a deal marks the deal's
+//! row as due, and the waiting task is woken later. Each change increments the row's `revision`, so
+//! that a change is not lost while the row is being processed.
+
+use async_trait::async_trait;
+use muster_actors::ports::store::deals::{Deal, DealStore, DealWait, DealWrites, DueDealWait};
+use muster_actors::ports::store::{StoreError, StoreResult};
+use muster_protocol::base::ids::{NegotiationId, TeamId, VoteId};
+use muster_protocol::base::json::Json;
+use muster_protocol::base::time::Timestamp;
+use muster_protocol::tasks::damage::SUBSTITUTE;
+use muster_protocol::tasks::worker_check::check_worker;
+
+use crate::SqlStore;
+use crate::damage::Damage;
+use crate::sql::{Failure, Row, Sql, transaction, values};
+use crate::tables::tasks::jobs::locks;
+use crate::tables::tasks::writes;
+
+/// The condition that selects a deal's row, unless the row has changed since it was read.
+const UNCHANGED: &str = "deal = ?1 AND team = ?2 AND revision = ?3";
+const NO_TEAM: [u8; 16] = [0; 16];
+
+/// Returns the value of the column `team`. The team is part of the primary key, because the agent
+/// that opens a negotiation chooses its id, and could choose the id of a vote.
+fn team_of(deal: Deal) -> [u8; 16] {
+    if let Deal::Vote(team, _) = deal {
+        *team.as_bytes()
+    } else {
+        NO_TEAM
+    }
+}
+
+/// Locks the task that is about to wait, if any, and checks that the agent is the task's worker.
+/// Call this first in a transaction. The lock ensures that a transaction that ends the task sees
+/// the new wait.
+pub async fn lock_task(sql: &Sql<'_>, writes: &DealWrites) -> Result<(), Failure> {
+    let Some(wait) = &writes.wait else {
+        return Ok(());
+    };
+
+    let task = locks::direct(sql, wait.task).await?;
+    check_worker(&task, wait.agent, None)
+        .map_err(|refusal| StoreError::Refused(Box::new(refusal)))?;
+    Ok(())
+}
+
+/// Stores a new wait, marks the waits of changed deals as due, and creates the tasks that the
+/// change triggers.
+pub async fn write(sql: &Sql<'_>, writes: &DealWrites) -> Result<(), Failure> {
+    if let Some(DealWait {
+        deal,
+        task,
+        agent,
+        ends_at,
+    }) = writes.wait
+    {
+        let insert = "INSERT INTO deal_waits (deal, team, task, agent, ends_at, due_at, revision) VALUES (?1, ?2, ?3, ?4, ?5, ?5, 0)";
+        sql.defer(
+            insert,
+            &values![deal.id(), team_of(deal), task, agent, ends_at],
+        )
+        .await?;
+    }
+
+    for (deal, result) in &writes.news {
+        let update = "UPDATE deal_waits SET revision = revision + 1, due_at = ?3, result = ?4 WHERE deal = ?1 AND team = ?2";
+        sql.defer(
+            update,
+            &values![deal.id(), team_of(*deal), writes.now, result.as_ref()],
+        )
+        .await?;
+    }
+
+    Box::pin(writes::create_triggered(sql, &writes.tasks)).await
+}
+
+fn read_due(row: &mut Row<'_>) -> Result<DueDealWait, Failure> {
+    let deal = match (row.take::<[u8; 16]>()?, row.take::<[u8; 16]>()?) {
+        (id, NO_TEAM) => Deal::Negotiation(NegotiationId::from_bytes(id)),
+        (id, team) => Deal::Vote(TeamId::from_bytes(team), VoteId::from_bytes(id)),
+    };
+    Ok(DueDealWait {
+        wait: DealWait {
+            deal,
+            task: row.take()?,
+            agent: row.take()?,
+            ends_at: row.take()?,
+        },
+        revision: row.take()?,
+        result: row
+            .cell()?
+            .json_or(SUBSTITUTE, Damage::somewhere_in("deal_waits")),
+        has_task_ended: row.take()?,
+    })
+}
+
+#[async_trait]
+impl DealStore for SqlStore {
+    async fn due_deal_waits(&self, now: Timestamp, limit: usize) -> StoreResult<Vec<DueDealWait>> {
+        const DUE: &str = "SELECT deal, team, task, agent, ends_at, revision, result,
+                (SELECT ended_at FROM tasks WHERE tasks.id = deal_waits.task) IS NOT NULL
+            FROM deal_waits WHERE due_at <= ?1 ORDER BY due_at LIMIT ?2";
+        self.read(transaction!(|sql| sql
+            .many(DUE, &values![now, limit], read_due)
+            .await))
+            .await
+    }
+
+    async fn set_deal_result(&self, deal: Deal, revision: u64, result: Json) -> StoreResult<()> {
+        let update =
+            format!("UPDATE deal_waits SET result = ?4, revision = revision + 1 WHERE {UNCHANGED}");
+        self.write(transaction!(|sql| sql
+            .defer(
+                &update,
+                &values![deal.id(), team_of(deal), revision, &result]
+            )
+            .await))
+            .await
+    }
+
+    async fn finish_deal_wait(
+        &self,
+        deal: Deal,
+        revision: u64,
+        due_at: Option<Timestamp>,
+    ) -> StoreResult<()> {
+        self.write(transaction!(|sql| {
+            let values = values![deal.id(), team_of(deal), revision, due_at];
+            match due_at {
+                Some(_) => {
+                    sql.defer(
+                        &format!("UPDATE deal_waits SET due_at = ?4 WHERE {UNCHANGED}"),
+                        &values,
+                    )
+                    .await
+                }
+                None => {
+                    sql.defer(
+                        &format!("DELETE FROM deal_waits WHERE {UNCHANGED}"),
+                        &values[..3],
+                    )
+                    .await
+                }
+            }
+        }))
+        .await
+    }
+}

@@ -1,0 +1,309 @@
+//! Stores uploaded files. A file has a row in `files`. Its content is split into numbered pieces,
+//! which are either in `file_pieces` or in an object storage bucket. The table `task_files` records
+//! which tasks the file is attached to.
+//!
+//! `files.due_at` is the next time to check whether the file is still needed. Until `kept_until`, a
+//! file is retained even if it is not attached to a task.
+//!
+//! To avoid deadlocks, a transaction locks tasks first, then the file's row, and then rows of
+//! `task_files`.
+
+pub mod deletion;
+mod holders;
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use muster_actors::ports::store::files::{
+    AT_ONCE, Attachment, FileReader, FileSelection, FileStore, NewPiece, Sameness,
+};
+use muster_actors::ports::store::{StoreError, StoreResult};
+use muster_protocol::base::ids::{AgentId, FileId, TaskId};
+use muster_protocol::base::time::Timestamp;
+use muster_protocol::files::file::StoredFile;
+
+use crate::SqlStore;
+use crate::sql::row::broken;
+use crate::sql::{Dialect, Failure, Row, Sql, transaction, values};
+
+const COLUMNS: &str = "id, client, external_client, name, media_type, size, sha256, piece_bytes, is_in_bucket, created_at";
+
+fn read(row: &mut Row<'_>) -> Result<StoredFile, Failure> {
+    Ok(StoredFile {
+        id: row.take()?,
+        client: row.take()?,
+        external_client: row.take()?,
+        name: row.take()?,
+        media_type: row.take()?,
+        size: row.take()?,
+        sha256: row.cell()?.bytes().try_into().map_err(|_| broken())?,
+        piece_bytes: row.take()?,
+        is_in_bucket: row.take()?,
+        created_at: row.take()?,
+    })
+}
+
+async fn begin(sql: &Sql<'_>, file: &StoredFile, due_at: Timestamp) -> Result<(), Failure> {
+    let insert = format!(
+        "INSERT INTO files ({COLUMNS}, due_at, state, is_attached, kept_until)
+        VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8, ?9, ?10, ?11, 'uploading', false, 0)"
+    );
+    let row = values![
+        file.id,
+        file.client,
+        file.external_client.as_ref(),
+        &file.name,
+        &file.media_type,
+        file.size,
+        &file.sha256,
+        file.piece_bytes,
+        file.is_in_bucket,
+        file.created_at,
+        due_at
+    ];
+    sql.execute(&insert, &row).await.map(drop)
+}
+
+async fn add_piece(
+    sql: &Sql<'_>,
+    file_id: FileId,
+    piece: &NewPiece,
+    due_at: Timestamp,
+) -> Result<(), Failure> {
+    let update_size = "UPDATE files SET size = CASE WHEN size < ?2 THEN ?2 ELSE size END, due_at = ?3 WHERE id = ?1 AND state = 'uploading'";
+    if sql
+        .execute(update_size, &values![file_id, piece.end, due_at])
+        .await?
+        == 0
+    {
+        return Err(StoreError::NotFound.into());
+    }
+
+    let Some(content) = &piece.stored else {
+        return Ok(());
+    };
+
+    if sql.dialect() == Dialect::Postgres {
+        // Make PostgreSQL flush this data as it writes. Otherwise the next checkpoint syncs
+        // gigabytes at once, and every commit waits for the disk.
+        sql.batch("SET LOCAL backend_flush_after = '256kB'").await?;
+    }
+
+    let insert = "INSERT INTO file_pieces (file, number, data) VALUES (?1, ?2, ?3)";
+    sql.execute(insert, &values![file_id, piece.number, &content[..]])
+        .await
+        .map(drop)
+}
+
+/// Finds the oldest duplicate of `file` that has the same owner, and retains it until
+/// `retain_until`.
+async fn reuse(
+    sql: &Sql<'_>,
+    file: &StoredFile,
+    sameness: Sameness,
+    retain_until: Timestamp,
+) -> Result<Option<StoredFile>, Failure> {
+    let end_user_comparison = if file.external_client.is_some() {
+        "= ?2"
+    } else {
+        "IS NULL AND ?2::text IS NULL"
+    };
+    let query = format!(
+        "SELECT {COLUMNS} FROM files WHERE client = ?1 AND external_client {end_user_comparison} AND sha256 = ?3 AND state = 'ready'
+            AND (?4 OR name = ?5 AND media_type = ?6) ORDER BY id LIMIT 1 FOR UPDATE"
+    );
+
+    let ignores_name = sameness == Sameness::Content;
+    let params = values![
+        file.client,
+        file.external_client.as_ref(),
+        &file.sha256,
+        ignores_name,
+        &file.name,
+        &file.media_type
+    ];
+    let duplicate = sql.optional(&query, &params, read).await?;
+    if let Some(duplicate) = &duplicate {
+        sql.execute(
+            "UPDATE files SET kept_until = ?2 WHERE id = ?1",
+            &values![duplicate.id, retain_until],
+        )
+        .await?;
+    }
+
+    Ok(duplicate)
+}
+
+/// Makes an uploaded file readable. If the owner already has an identical file, discards the upload
+/// and returns the existing file.
+async fn finish(
+    sql: &Sql<'_>,
+    file: &StoredFile,
+    retain_until: Timestamp,
+) -> Result<StoredFile, Failure> {
+    let duplicate = reuse(sql, file, Sameness::ContentNameAndType, retain_until).await?;
+    if let Some(duplicate) = &duplicate {
+        sql.execute(
+            "UPDATE files SET is_attached = false WHERE id = ?1",
+            &values![duplicate.id],
+        )
+        .await?;
+    }
+
+    let (state, due_at) = if duplicate.is_some() {
+        ("discarded", AT_ONCE)
+    } else {
+        ("ready", retain_until.unix_ms())
+    };
+    let update = "UPDATE files SET state = ?2, size = ?3, sha256 = ?4, kept_until = ?5, due_at = ?6 WHERE id = ?1 AND state = 'uploading'";
+    let params = values![
+        file.id,
+        state,
+        file.size,
+        &file.sha256,
+        retain_until,
+        due_at
+    ];
+    if sql.execute(update, &params).await? == 0 {
+        return Err(StoreError::NotFound.into());
+    }
+
+    Ok(duplicate.unwrap_or_else(|| file.clone()))
+}
+
+/// Returns a completely uploaded file. If a `reader` is given, the reader must be allowed to read
+/// the file.
+async fn readable(
+    sql: &Sql<'_>,
+    id: FileId,
+    reader: Option<&FileReader>,
+) -> Result<Option<StoredFile>, Failure> {
+    let query = format!("SELECT {COLUMNS} FROM files WHERE id = ?1 AND state = 'ready'");
+    let Some(file) = sql.optional(&query, &values![id], read).await? else {
+        return Ok(None);
+    };
+
+    if let Some(reader) = reader
+        && !holders::may_read(sql, &file, reader).await?
+    {
+        return Ok(None);
+    }
+    Ok(Some(file))
+}
+
+#[async_trait]
+impl FileStore for SqlStore {
+    async fn begin_upload(&self, file: StoredFile, due_at: Timestamp) -> StoreResult<()> {
+        self.write(transaction!(|sql| begin(sql, &file, due_at).await))
+            .await
+    }
+
+    async fn add_piece(&self, file: FileId, piece: NewPiece, due_at: Timestamp) -> StoreResult<()> {
+        self.write(transaction!(
+            |sql| add_piece(sql, file, &piece, due_at).await
+        ))
+        .await
+    }
+
+    async fn finish_upload(
+        &self,
+        file: StoredFile,
+        retain_until: Timestamp,
+    ) -> StoreResult<StoredFile> {
+        self.write(transaction!(|sql| finish(sql, &file, retain_until).await))
+            .await
+    }
+
+    async fn reuse_file(
+        &self,
+        file: StoredFile,
+        sameness: Sameness,
+        retain_until: Timestamp,
+    ) -> StoreResult<Option<StoredFile>> {
+        self.write(transaction!(|sql| reuse(
+            sql,
+            &file,
+            sameness,
+            retain_until
+        )
+        .await))
+            .await
+    }
+
+    async fn file(
+        &self,
+        id: FileId,
+        reader: Option<FileReader>,
+    ) -> StoreResult<Option<StoredFile>> {
+        self.read(transaction!(|sql| readable(sql, id, reader.as_ref()).await))
+            .await
+    }
+
+    async fn file_piece(&self, id: FileId, number: u64) -> StoreResult<Option<Bytes>> {
+        let query = "SELECT data FROM file_pieces WHERE file = ?1 AND number = ?2";
+        let read = |row: &mut Row<'_>| Ok(Bytes::copy_from_slice(row.cell()?.bytes()));
+        self.read(transaction!(|sql| sql
+            .optional(query, &values![id, number], read)
+            .await))
+            .await
+    }
+
+    async fn attach_files(
+        &self,
+        attachment: Attachment,
+        reader: FileReader,
+    ) -> StoreResult<Option<FileId>> {
+        self.write(transaction!(|sql| holders::attach(
+            sql,
+            &attachment,
+            &reader
+        )
+        .await))
+            .await
+    }
+
+    async fn files_of_task(&self, task: TaskId) -> StoreResult<Vec<StoredFile>> {
+        let query = format!(
+            "SELECT {COLUMNS} FROM task_files JOIN files ON id = file WHERE task = ?1 AND state = 'ready' ORDER BY file"
+        );
+        self.read(transaction!(|sql| sql
+            .many(&query, &values![task], read)
+            .await))
+            .await
+    }
+
+    async fn discard_files(&self, selection: FileSelection) -> StoreResult<usize> {
+        self.write(transaction!(|sql| deletion::discard(sql, &selection).await))
+            .await
+    }
+
+    async fn due_files(&self, now: Timestamp, limit: usize) -> StoreResult<Vec<FileId>> {
+        let query = "SELECT id FROM files WHERE due_at IS NOT NULL AND due_at <= ?1 ORDER BY due_at LIMIT ?2";
+        self.read(transaction!(|sql| sql
+            .many(query, &values![now, limit], |row| row.take())
+            .await))
+            .await
+    }
+
+    async fn released_files(
+        &self,
+        clients: Vec<AgentId>,
+        now: Timestamp,
+        limit: usize,
+    ) -> StoreResult<Vec<FileId>> {
+        self.read(transaction!(|sql| deletion::released(
+            sql, &clients, now, limit
+        )
+        .await))
+            .await
+    }
+
+    async fn review_files(&self, ids: Vec<FileId>, now: Timestamp) -> StoreResult<Vec<StoredFile>> {
+        self.write(transaction!(|sql| deletion::review(sql, &ids, now).await))
+            .await
+    }
+
+    async fn delete_file_rows(&self, ids: Vec<FileId>) -> StoreResult<bool> {
+        self.write(transaction!(|sql| deletion::delete_some(sql, &ids).await))
+            .await
+    }
+}

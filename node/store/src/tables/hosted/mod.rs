@@ -1,0 +1,213 @@
+//! Implements `HostedStore`, which stores hosted agents: their classes, and each instance's state,
+//! SQLite database and timers.
+//!
+//! Only the node that has claimed an instance may change it. Each claim gets a higher `epoch`
+//! number, by which the store recognizes and rejects the writes of an earlier owner.
+
+mod classes;
+mod instances;
+mod timers;
+
+use async_trait::async_trait;
+use muster_actors::ports::store::{
+    AgentClass, ClassOwner, DueTimer, HostedStore, NewTimer, StoreResult,
+};
+use muster_protocol::base::json::Json;
+use muster_protocol::base::time::Timestamp;
+use muster_protocol::hosted::frame::Access;
+use muster_protocol::hosted::names::Key;
+use muster_protocol::hosted::storage::{Change, Claimed};
+use muster_protocol::hosted::timer::Timer;
+use smol_str::SmolStr;
+
+use crate::SqlStore;
+use crate::sql::transaction;
+
+#[async_trait]
+impl HostedStore for SqlStore {
+    async fn claim_class(
+        &self,
+        name: SmolStr,
+        access: Access,
+        owners: Vec<ClassOwner>,
+        classes_max: usize,
+    ) -> StoreResult<AgentClass> {
+        self.write(transaction!(|sql| classes::claim(
+            sql,
+            &name,
+            access,
+            &owners,
+            classes_max
+        )
+        .await))
+            .await
+    }
+
+    async fn assign_class(
+        &self,
+        name: SmolStr,
+        owner: ClassOwner,
+        access_min: Access,
+    ) -> StoreResult<AgentClass> {
+        self.write(transaction!(|sql| classes::assign(
+            sql, &name, owner, access_min
+        )
+        .await))
+            .await
+    }
+
+    async fn purge_class_timers(&self, name: SmolStr, rows_max: usize) -> StoreResult<usize> {
+        self.write(transaction!(|sql| classes::purge_table(
+            sql,
+            "hosted_timers",
+            &name,
+            rows_max
+        )
+        .await))
+            .await
+    }
+
+    async fn purge_class(&self, name: SmolStr, rows_max: usize) -> StoreResult<usize> {
+        self.write(transaction!(
+            |sql| classes::purge(sql, &name, rows_max).await
+        ))
+        .await
+    }
+
+    async fn classes_of(&self, owner: ClassOwner) -> StoreResult<Vec<SmolStr>> {
+        self.read(transaction!(|sql| classes::of_owner(sql, owner).await))
+            .await
+    }
+
+    async fn agent_class(&self, name: SmolStr) -> StoreResult<Option<AgentClass>> {
+        self.read(transaction!(|sql| classes::one(sql, &name).await))
+            .await
+    }
+
+    async fn claim_instance(
+        &self,
+        key: Key,
+        now: Timestamp,
+        instances_max: usize,
+    ) -> StoreResult<Claimed> {
+        self.write(transaction!(|sql| instances::claim(
+            sql,
+            &key,
+            now,
+            instances_max
+        )
+        .await))
+            .await
+    }
+
+    async fn has_instance(&self, key: Key) -> StoreResult<bool> {
+        self.read(transaction!(|sql| instances::exists(sql, &key).await))
+            .await
+    }
+
+    async fn instance_state(&self, key: Key) -> StoreResult<Option<(u64, Option<Json>)>> {
+        self.read(transaction!(|sql| instances::state(sql, &key).await))
+            .await
+    }
+
+    async fn save_instance(&self, key: Key, epoch: u64, change: Change) -> StoreResult<()> {
+        self.write(transaction!(|sql| instances::save(
+            sql, &key, epoch, &change
+        )
+        .await))
+            .await
+    }
+
+    async fn tidy_instance(&self, key: Key, epoch: u64) -> StoreResult<()> {
+        self.write(transaction!(|sql| instances::tidy(sql, &key, epoch).await))
+            .await
+    }
+
+    async fn delete_instance(&self, key: Key, epoch: u64) -> StoreResult<()> {
+        self.write(transaction!(|sql| instances::delete(sql, &key, epoch).await))
+            .await
+    }
+
+    async fn remove_instance(&self, key: Key) -> StoreResult<()> {
+        self.write(transaction!(|sql| instances::remove(sql, &key).await))
+            .await
+    }
+
+    async fn instance_database(&self, key: Key) -> StoreResult<Vec<u8>> {
+        self.read(transaction!(|sql| instances::database(sql, &key).await))
+            .await
+    }
+
+    async fn set_timer(&self, key: Key, epoch: u64, new_timer: NewTimer) -> StoreResult<Timer> {
+        self.write(transaction!(|sql| timers::set(
+            sql, &key, epoch, &new_timer
+        )
+        .await))
+            .await
+    }
+
+    async fn timers(
+        &self,
+        key: Key,
+        id: Option<SmolStr>,
+        skip: u32,
+        limit: usize,
+    ) -> StoreResult<Vec<Timer>> {
+        self.read(transaction!(|sql| timers::list(
+            sql,
+            &key,
+            id.as_deref(),
+            skip,
+            limit
+        )
+        .await))
+            .await
+    }
+
+    async fn cancel_timer(&self, key: Key, epoch: u64, id: SmolStr) -> StoreResult<bool> {
+        self.write(transaction!(
+            |sql| timers::cancel(sql, &key, epoch, &id).await
+        ))
+        .await
+    }
+
+    async fn take_timers(
+        &self,
+        classes: Vec<SmolStr>,
+        now: Timestamp,
+        until: Timestamp,
+        limit: usize,
+    ) -> StoreResult<Vec<DueTimer>> {
+        // Usually nothing is due, so check with a read and avoid a commit.
+        let class_names = classes.clone();
+        let is_any_due = self
+            .read(transaction!(|sql| timers::is_any_due(
+                sql,
+                &class_names,
+                now
+            )
+            .await))
+            .await?;
+        if !is_any_due {
+            return Ok(Vec::new());
+        }
+
+        self.write(transaction!(|sql| timers::take(
+            sql, &classes, now, until, limit
+        )
+        .await))
+            .await
+    }
+
+    async fn keep_timers(&self, leased: Vec<DueTimer>, until: Timestamp) -> StoreResult<()> {
+        self.write(transaction!(|sql| timers::keep(sql, &leased, until).await))
+            .await
+    }
+
+    async fn end_timer(&self, leased: DueTimer, next: Option<Timer>) -> StoreResult<()> {
+        self.write(transaction!(
+            |sql| timers::end(sql, &leased, next.as_ref()).await
+        ))
+        .await
+    }
+}

@@ -1,0 +1,233 @@
+//! Stores handoffs. A handoff is a message that offers a task to another agent, which can accept or
+//! decline the task.
+
+use async_trait::async_trait;
+use muster_actors::ports::store::{
+    Accepted, HandoffStore, NewMessage, Settle, StoreError, StoreResult,
+};
+use muster_protocol::base::ids::{MessageId, TaskId};
+use muster_protocol::base::json::Json;
+use muster_protocol::base::time::Timestamp;
+use muster_protocol::messages::handoff::{Answer, Handoff};
+use muster_protocol::messages::message::Verdict;
+use muster_protocol::tasks::record::Task;
+use muster_protocol::tasks::record::terms::HandoffStage;
+
+use crate::SqlStore;
+use crate::sql::pages::marks;
+use crate::sql::{Failure, Row, Sql, transaction, values};
+use crate::tables::messages;
+use crate::tables::tasks::hirings;
+use crate::tables::tasks::jobs::locks;
+
+const COLUMNS: &str = "message, task, parent_task, from_agent, to_agent, context, required_capabilities, price, created_at, \
+     accepted_at, declined_at, reason";
+
+fn read_handoff(row: &mut Row<'_>) -> Result<Handoff, Failure> {
+    Ok(Handoff {
+        message: row.take()?,
+        task: row.take()?,
+        parent: row.take()?,
+        from: row.take()?,
+        to: row.take()?,
+        context: row.take()?,
+        required_capabilities: row.document()?,
+        price: row.take()?,
+        created_at: row.take()?,
+        accepted_at: row.take()?,
+        declined_at: row.take()?,
+        reason: row.take()?,
+    })
+}
+
+/// Stores a handoff with its message and its task, unless the message is a duplicate.
+pub async fn create(
+    sql: &Sql<'_>,
+    message: &NewMessage,
+    task: &Task,
+    handoff: &Handoff,
+) -> Result<Accepted, Failure> {
+    let accepted = messages::accept(sql, std::slice::from_ref(message))
+        .await?
+        .pop()
+        .unwrap_or(Accepted::Mismatch);
+    if accepted != Accepted::New {
+        return Ok(accepted);
+    }
+
+    hirings::create_task(sql, task, None).await?;
+    insert(sql, handoff).await.map(|()| accepted)
+}
+
+/// Stores a handoff and its message for a task that is already stored. Fails with `AlreadyExists`
+/// if the message is a duplicate.
+pub async fn add_to_task(
+    sql: &Sql<'_>,
+    message: &NewMessage,
+    handoff: &Handoff,
+) -> Result<(), Failure> {
+    if messages::accept(sql, std::slice::from_ref(message)).await? != [Accepted::New] {
+        return Err(StoreError::AlreadyExists.into());
+    }
+    insert(sql, handoff).await
+}
+
+async fn insert(sql: &Sql<'_>, handoff: &Handoff) -> Result<(), Failure> {
+    let values = values![
+        handoff.message,
+        handoff.task,
+        handoff.parent,
+        handoff.from,
+        handoff.to,
+        handoff.context.as_ref(),
+        Json::of(&handoff.required_capabilities),
+        handoff.price,
+        handoff.created_at,
+        handoff.accepted_at,
+        handoff.declined_at,
+        handoff.reason.as_ref(),
+    ];
+
+    sql.execute(
+        &format!(
+            "INSERT INTO handoffs ({COLUMNS}) VALUES ({})",
+            marks(COLUMNS)
+        ),
+        &values,
+    )
+    .await?;
+
+    // A handoff that is accepted from the start needs no acknowledgement from its recipient.
+    if let Some(now) = handoff.accepted_at {
+        let acknowledgement = Settle {
+            id: handoff.message,
+            to: handoff.to,
+            verdict: Verdict::Acknowledged,
+            now,
+        };
+        Box::pin(messages::settle(sql, &[acknowledgement])).await?;
+    }
+
+    Ok(())
+}
+
+/// Returns the handoff that a message carries.
+pub async fn handoff(sql: &Sql<'_>, id: MessageId) -> Result<Handoff, Failure> {
+    sql.one(
+        &format!("SELECT {COLUMNS} FROM handoffs WHERE message = ?1"),
+        &values![id],
+        read_handoff,
+    )
+    .await
+}
+
+/// Returns the handoff that created a task, if any.
+pub async fn of_task(sql: &Sql<'_>, task: TaskId) -> Result<Option<Handoff>, Failure> {
+    sql.optional(
+        &format!("SELECT {COLUMNS} FROM handoffs WHERE task = ?1"),
+        &values![task],
+        read_handoff,
+    )
+    .await
+}
+
+/// Records whether the recipient accepts or declines. Returns the updated handoff, or `None` if the
+/// same answer was already recorded.
+pub async fn answer(
+    sql: &Sql<'_>,
+    id: MessageId,
+    answer: &Answer,
+    now: Timestamp,
+) -> Result<Option<Handoff>, Failure> {
+    // The row locks serialize concurrent answers. The task is locked before the handoff, because a
+    // deletion locks them in that order.
+    let task = locks::direct(sql, handoff(sql, id).await?.task).await?;
+    let query = format!("SELECT {COLUMNS} FROM handoffs WHERE message = ?1 FOR UPDATE");
+    let stored = sql.one(&query, &values![id], read_handoff).await?;
+    let answered = match stored.answered(answer, &task, now) {
+        Ok(Some(answered)) => answered,
+        Ok(None) => return Ok(None),
+        Err(_) => return Err(StoreError::Conflict.into()),
+    };
+
+    let update = "UPDATE handoffs SET accepted_at = ?1, declined_at = ?2, reason = ?3, to_cancel = ?4 WHERE message = ?5";
+    let is_declined = answered.declined_at.is_some();
+    let values = values![
+        answered.accepted_at,
+        answered.declined_at,
+        answered.reason.as_ref(),
+        is_declined,
+        id
+    ];
+    sql.execute(update, &values).await?;
+
+    if !is_declined && let Some(mut record) = task.queue {
+        record.handoff = Some(HandoffStage::Accepted);
+        sql.defer(
+            "UPDATE tasks SET queue = ?2 WHERE id = ?1",
+            &values![task.id, Json::of(&record)],
+        )
+        .await?;
+    }
+
+    Ok(Some(answered))
+}
+
+/// Returns the declined handoffs whose tasks have not been cancelled yet.
+pub async fn to_cancel(sql: &Sql<'_>, limit: usize) -> Result<Vec<MessageId>, Failure> {
+    let list = "SELECT message FROM handoffs WHERE to_cancel = true ORDER BY message LIMIT ?1";
+    sql.many(list, &values![limit], |row| row.take()).await
+}
+
+/// Records that a declined handoff's task has been cancelled.
+pub async fn cancelled(sql: &Sql<'_>, id: MessageId) -> Result<(), Failure> {
+    let update = "UPDATE handoffs SET to_cancel = false WHERE message = ?1 AND to_cancel = true";
+    sql.execute(update, &values![id]).await?;
+    Ok(())
+}
+
+#[async_trait]
+impl HandoffStore for SqlStore {
+    async fn create_handoff(
+        &self,
+        message: NewMessage,
+        task: Task,
+        handoff: Handoff,
+    ) -> StoreResult<Accepted> {
+        let task = std::sync::Arc::new(task);
+        self.write_submission(
+            task.clone(),
+            transaction!(|sql| create(sql, &message, &task, &handoff).await),
+        )
+        .await
+    }
+
+    async fn handoff(&self, id: MessageId) -> StoreResult<Handoff> {
+        self.read(transaction!(|sql| handoff(sql, id).await)).await
+    }
+
+    async fn handoff_of_task(&self, task: TaskId) -> StoreResult<Option<Handoff>> {
+        self.read(transaction!(|sql| of_task(sql, task).await))
+            .await
+    }
+
+    async fn answer_handoff(
+        &self,
+        id: MessageId,
+        decision: Answer,
+        now: Timestamp,
+    ) -> StoreResult<Option<Handoff>> {
+        self.write(transaction!(|sql| answer(sql, id, &decision, now).await))
+            .await
+    }
+
+    async fn handoffs_to_cancel(&self, limit: usize) -> StoreResult<Vec<MessageId>> {
+        self.read(transaction!(|sql| to_cancel(sql, limit).await))
+            .await
+    }
+
+    async fn handoff_cancelled(&self, id: MessageId) -> StoreResult<()> {
+        self.write(transaction!(|sql| cancelled(sql, id).await))
+            .await
+    }
+}

@@ -1,0 +1,790 @@
+//! Stores the messages that agents send to each other. Each function handles many messages in a few
+//! statements.
+//!
+//! Every message has a sequence number, `seq`, which rises with time. A message is `open` while it
+//! still has to be pushed to its recipient or acknowledged. To *settle* a message is to acknowledge
+//! or reject it. For exactly-once delivery, `once_key` holds the sender's idempotency key, and
+//! `once_hash` holds a digest that a repeated message must match.
+//!
+//! The column `lost` repeats the status of a message that failed, was rejected or expired, so that
+//! an index can find those messages. An index on `status` would be written on every push and
+//! prevent PostgreSQL's in-place (HOT) updates.
+//!
+//! A periodic sweep expires old messages. It continues after the last expired `seq`, which is
+//! stored in `messages_swept`, so it needs no index. An overdue message is reported as expired and
+//! is not pushed, even before the sweep reaches it. A message that was settled, or pushed with
+//! at-most-once delivery, keeps its status when it expires, and loses only its payload.
+
+pub mod handled;
+pub(crate) mod handoffs;
+pub mod lists;
+
+use std::collections::HashMap;
+
+use async_trait::async_trait;
+use futures_util::future::try_join;
+use muster_actors::ports::store::{
+    Accepted, Mail, MessageFilter, MessageStore, NewMessage, Outcome, Page, PageRequest, Settle,
+    StoreError, StoreResult, Waiting, queued_bytes,
+};
+use muster_protocol::base::ids::{AgentId, MessageId};
+use muster_protocol::base::time::Timestamp;
+use muster_protocol::messages::handoff::NOT_ANSWERED;
+use muster_protocol::messages::mailbox::{Attempt, RETRIES_MAX};
+use muster_protocol::messages::message::kinds::TASK_HANDOFF;
+use muster_protocol::messages::message::{Guarantee, Message, MessageStatus};
+use muster_protocol::signing::statement::Digest;
+use muster_protocol::tasks::damage::SUBSTITUTE;
+use muster_protocol::webhooks::WebhookEvent;
+
+use super::webhooks;
+use crate::damage::Damage;
+use crate::sql::pages::{marks, whole};
+use crate::sql::{Dialect, Failure, Row, Sql, Value, transaction, values};
+use crate::{Database, SqlStore};
+
+/// The columns that [`read_mail`] reads.
+pub const COLUMNS: &str = "seq, id, from_agent, to_agent, kind, version, guarantee, status, retries, inserted_at, expires_at, \
+     delivered_at, acknowledged_at, reason, dedup_key, signature, payload, open";
+
+fn read_mail(row: &mut Row<'_>) -> Result<Mail, Failure> {
+    let seq = row.take()?;
+    let message = Message {
+        id: row.take()?,
+        from: row.take()?,
+        to: row.take()?,
+        kind: row.take()?,
+        version: row.take()?,
+        guarantee: row.named(Guarantee::parse)?,
+        status: row.named(MessageStatus::parse)?,
+        retries: row.take()?,
+        inserted_at: row.take()?,
+        expires_at: row.take()?,
+        delivered_at: row.take()?,
+        acknowledged_at: row.take()?,
+        reason: row.take()?,
+        dedup_key: row.take()?,
+        signature: row.take()?,
+        payload: row
+            .cell()?
+            .json_or(SUBSTITUTE, Damage::somewhere_in("messages")),
+    };
+
+    Ok(Mail {
+        seq,
+        message,
+        is_open: row.take()?,
+    })
+}
+
+/// Returns the value of the column `lost`: the status if the message failed, was rejected or
+/// expired, and otherwise `None`.
+#[must_use]
+pub fn lost(status: MessageStatus) -> Option<&'static str> {
+    use MessageStatus::{Expired, Failed, Rejected};
+    matches!(status, Failed | Rejected | Expired).then(|| status.as_str())
+}
+
+/// Stores messages. Returns for each message whether it is new or a duplicate.
+pub async fn accept(sql: &Sql<'_>, new_messages: &[NewMessage]) -> Result<Vec<Accepted>, Failure> {
+    let idempotency_keys = new_messages.iter().filter_map(|new_message| {
+        let (key, _) = new_message.once.as_ref()?;
+        Some(Vec::from(values![
+            new_message.message.from,
+            key,
+            new_message.message.inserted_at
+        ]))
+    });
+
+    // The idempotency key of an expired message may be used again.
+    let release_expired_key = "UPDATE messages SET once_key = NULL WHERE from_agent = ?1 AND once_key = ?2 AND expires_at <= ?3";
+    sql.each(release_expired_key, &idempotency_keys.collect::<Vec<_>>())
+        .await?;
+
+    let recipients = handled::lock_recipients(
+        sql,
+        new_messages
+            .iter()
+            .map(|new_message| new_message.message.to)
+            .collect(),
+    );
+    let (recipients, inserted) = try_join(recipients, insert(sql, new_messages)).await?;
+    let stored: Vec<&Message> = new_messages
+        .iter()
+        .zip(&inserted)
+        .filter(|(_, is_new)| **is_new)
+        .map(|(new_message, _)| &new_message.message)
+        .collect();
+
+    if let Some(last) = stored.last() {
+        handled::start(sql, &stored, &recipients, last.inserted_at).await?;
+    }
+
+    let mut accepted = Vec::with_capacity(new_messages.len());
+    for (new_message, is_new) in new_messages.iter().zip(inserted) {
+        accepted.push(match &new_message.once {
+            Some((key, hash)) if !is_new => known(sql, &new_message.message, key, hash).await?,
+            _ => Accepted::New,
+        });
+    }
+
+    Ok(accepted)
+}
+
+/// Compares a message with the stored message that has the same sender and idempotency key.
+async fn known(
+    sql: &Sql<'_>,
+    message: &Message,
+    key: &str,
+    hash: &Digest,
+) -> Result<Accepted, Failure> {
+    let query = format!(
+        "SELECT {COLUMNS}, once_hash FROM messages WHERE from_agent = ?1 AND once_key = ?2"
+    );
+    let read = |row: &mut Row<'_>| Ok((read_mail(row)?, row.take::<Option<Digest>>()?));
+    let (mail, stored_hash) = sql.one(&query, &values![message.from, key], read).await?;
+    let is_same = stored_hash.is_some_and(|stored_hash| stored_hash.as_bytes() == hash.as_bytes());
+    Ok(if is_same {
+        Accepted::Known(Box::new(mail.message))
+    } else {
+        Accepted::Mismatch
+    })
+}
+
+/// Inserts messages in order. Returns for each message whether it was inserted, which is not the
+/// case if its idempotency key is already in use.
+async fn insert(sql: &Sql<'_>, new_messages: &[NewMessage]) -> Result<Vec<bool>, Failure> {
+    // PostgreSQL assigns sequence numbers itself. SQLite would reuse the numbers of deleted
+    // messages, so they are assigned here.
+    let mut seq = match sql.dialect() {
+        Dialect::Sqlite => {
+            let select_last_seq = "SELECT greatest(coalesce((SELECT max(seq) FROM messages), 0), expired_upto, erased_upto) FROM messages_swept";
+            Some(whole(sql.count(select_last_seq, &[]).await?))
+        }
+        Dialect::Postgres => None,
+    };
+
+    let mut rows = Vec::with_capacity(new_messages.len());
+    for NewMessage {
+        message,
+        once: idempotency,
+    } in new_messages
+    {
+        let mut row = Vec::from(values![
+            message.id,
+            message.from,
+            message.to,
+            message.guarantee.as_str(),
+            &message.version,
+            message.inserted_at,
+            message.expires_at,
+            &message.kind,
+            message.dedup_key.as_ref(),
+            message.signature.as_ref(),
+            message.payload.as_ref(),
+            idempotency.as_ref().map(|(key, _)| key),
+            idempotency.as_ref().map(|(_, hash)| hash.as_bytes()),
+            queued_bytes(message),
+        ]);
+
+        if let Some(seq) = &mut seq {
+            *seq += 1;
+            row.push((*seq).into());
+        }
+        rows.push(row);
+    }
+
+    let common_columns = "id, from_agent, to_agent, guarantee, version, inserted_at, expires_at, kind, dedup_key, signature, payload, \
+         once_key, once_hash, bytes";
+    let columns = if seq.is_some() {
+        format!("{common_columns}, seq")
+    } else {
+        common_columns.to_owned()
+    };
+
+    let insert = format!(
+        "INSERT INTO messages ({columns}, open, status) VALUES ({}, true, 'queued')
+         ON CONFLICT (from_agent, once_key) WHERE once_key IS NOT NULL DO NOTHING",
+        marks(&columns)
+    );
+    sql.each_new(&insert, &rows).await
+}
+
+/// Records acknowledgements and rejections. Returns the resulting state of each message.
+pub async fn settle(
+    sql: &Sql<'_>,
+    settlements: &[Settle],
+) -> Result<Vec<StoreResult<Outcome>>, Failure> {
+    // All nodes lock messages in the order of `seq`, to avoid deadlocks.
+    let query =
+        format!("SELECT {COLUMNS} FROM messages WHERE id = ANY(?1) ORDER BY seq FOR NO KEY UPDATE");
+    let found = sql
+        .many(
+            &query,
+            &[Value::ids(
+                settlements.iter().map(|settlement| settlement.id),
+            )],
+            read_mail,
+        )
+        .await?;
+
+    let mut mail_by_id: HashMap<MessageId, Mail> = found
+        .into_iter()
+        .map(|mail| (mail.message.id, mail))
+        .collect();
+    let mut results = Vec::with_capacity(settlements.len());
+    let mut changed_rows = Vec::new();
+    let mut declined_handoffs = Vec::new();
+
+    for settlement in settlements {
+        let Some(mail) = mail_by_id
+            .get_mut(&settlement.id)
+            .filter(|mail| mail.message.to == settlement.to)
+        else {
+            results.push(Err(StoreError::NotFound));
+            continue;
+        };
+
+        mail.message = mail.message.clone().as_of(settlement.now);
+        let is_new = mail.message.status.may_be_settled();
+        if is_new {
+            let reason = settlement.verdict.reason().map(str::to_owned);
+            let status = settlement.verdict.status();
+            changed_rows.push(Vec::from(values![
+                mail.seq,
+                status.as_str(),
+                reason.clone(),
+                settlement.now,
+                lost(status)
+            ]));
+
+            if status == MessageStatus::Rejected && mail.message.kind == TASK_HANDOFF {
+                declined_handoffs.push((settlement, reason.clone()));
+            }
+
+            mail.message.status = status;
+            mail.message.reason = reason;
+        }
+
+        results.push(Ok(Outcome::of(&mail.message, is_new)));
+    }
+
+    let update = "UPDATE messages SET status = ?2, reason = ?3, acknowledged_at = ?4, open = false, lost = ?5 WHERE seq = ?1";
+
+    sql.each(update, &changed_rows).await?;
+    for (settlement, reason) in declined_handoffs {
+        decline_handoffs(
+            sql,
+            &[(settlement.id, reason.as_deref())],
+            true,
+            settlement.now,
+        )
+        .await?;
+    }
+    Ok(results)
+}
+
+/// Declines the unanswered handoffs (offers of a task) whose messages were rejected or have
+/// expired. A periodic job then cancels their tasks. A handoff whose task has already started is
+/// declined only if `include_started` is set.
+async fn decline_handoffs(
+    sql: &Sql<'_>,
+    messages_with_reasons: &[(MessageId, Option<&str>)],
+    include_started: bool,
+    now: Timestamp,
+) -> Result<(), Failure> {
+    let decline = "UPDATE handoffs SET declined_at = ?3, reason = ?2, to_cancel = true
+        WHERE message = ?1 AND accepted_at IS NULL AND declined_at IS NULL AND EXISTS
+            (SELECT 1 FROM tasks WHERE id = handoffs.task AND provider = handoffs.to_agent
+                AND (status = 'pending' OR ?4 AND status = 'in_progress'))";
+    let row = |(message, reason): &(MessageId, Option<&str>)| {
+        Vec::from(values![
+            *message,
+            reason.map(ToOwned::to_owned),
+            now,
+            include_started
+        ])
+    };
+    sql.each(
+        decline,
+        &messages_with_reasons.iter().map(row).collect::<Vec<_>>(),
+    )
+    .await?;
+    Ok(())
+}
+
+pub async fn message(sql: &Sql<'_>, id: MessageId) -> Result<Message, Failure> {
+    let query = format!("SELECT {COLUMNS} FROM messages WHERE id = ?1");
+    let mail = sql.one(&query, &values![id], read_mail).await?;
+    Ok(mail.message)
+}
+
+/// The query names the index of open messages, because SQLite would otherwise pick the index of all
+/// the recipient's messages, which has fewer columns.
+pub const OLDEST: &str = "SELECT seq, bytes FROM messages INDEXED BY messages_open
+    WHERE to_agent = ?1 AND open = true AND expires_at > ?2 AND seq <> ALL(?3) ORDER BY seq LIMIT ?4";
+
+/// Returns the sequence numbers and sizes of a recipient's oldest open messages, except for
+/// `known_seqs`.
+pub async fn oldest(
+    sql: &Sql<'_>,
+    recipient: AgentId,
+    known_seqs: &[u64],
+    rows_max: usize,
+    now: Timestamp,
+) -> Result<Vec<(i64, usize)>, Failure> {
+    sql.many(
+        OLDEST,
+        &[
+            recipient.into(),
+            now.into(),
+            places(known_seqs),
+            rows_max.into(),
+        ],
+        read_size,
+    )
+    .await
+}
+
+fn read_size(row: &mut Row<'_>) -> Result<(i64, usize), Failure> {
+    Ok((row.take()?, row.take()?))
+}
+
+/// Returns the sequence numbers of the first messages, up to and including the message with which
+/// their total size reaches `bytes_max`.
+fn within(sizes: &[(i64, usize)], bytes_max: usize) -> Vec<i64> {
+    let mut seqs = Vec::new();
+    let mut total_bytes = 0;
+    for &(seq, size) in sizes {
+        if total_bytes >= bytes_max {
+            break;
+        }
+        seqs.push(seq);
+        total_bytes += size;
+    }
+    seqs
+}
+
+/// Marks a recipient's oldest open messages as delivered and returns them, except for `known_seqs`.
+/// Also returns whether there may be more.
+pub async fn fetch(
+    sql: &Sql<'_>,
+    recipient: AgentId,
+    known_seqs: &[u64],
+    rows_max: usize,
+    bytes_max: usize,
+    now: Timestamp,
+) -> Result<(Vec<Mail>, bool), Failure> {
+    let sizes = oldest(sql, recipient, known_seqs, rows_max, now).await?;
+    let seqs = within(&sizes, bytes_max);
+    let may_have_more = seqs.len() < sizes.len() || sizes.len() >= rows_max;
+    if seqs.is_empty() {
+        return Ok((Vec::new(), may_have_more));
+    }
+
+    lock(sql, &seqs).await?;
+    let mark_delivered =
+        "UPDATE messages SET status = 'delivered', delivered_at = coalesce(delivered_at, ?2),
+            open = (guarantee <> 'at_most_once')
+        WHERE seq = ANY(?1) AND status = 'queued' AND open = true RETURNING seq";
+    let newly_delivered = sql
+        .many(
+            mark_delivered,
+            &[Value::Ints(seqs.clone()), now.into()],
+            |row| row.take::<i64>(),
+        )
+        .await?;
+
+    // An at-most-once message is no longer open, so only the call that marked it as delivered
+    // returns it.
+    let query = format!(
+        "SELECT {COLUMNS} FROM messages WHERE seq = ANY(?1) AND (open = true OR seq = ANY(?2)) ORDER BY seq"
+    );
+    let params = [Value::Ints(seqs), Value::Ints(newly_delivered)];
+    let mail = sql.many(&query, &params, read_mail).await?;
+    Ok((mail, may_have_more))
+}
+
+/// Locks messages. All nodes lock them in the order of `seq`, to avoid deadlocks.
+async fn lock(sql: &Sql<'_>, seqs: &[i64]) -> Result<(), Failure> {
+    let lock = "SELECT 1 FROM messages WHERE seq = ANY(?1) ORDER BY seq FOR NO KEY UPDATE";
+    sql.lock(lock, &[Value::Ints(seqs.to_vec())]).await
+}
+
+fn places(seqs: &[u64]) -> Value<'static> {
+    Value::Ints(seqs.iter().map(|seq| whole(*seq)).collect())
+}
+
+/// Returns the messages among `seqs` that were pushed and have not been settled.
+async fn open_mail(sql: &Sql<'_>, recipient: AgentId, seqs: &[i64]) -> Result<Vec<Mail>, Failure> {
+    let query = format!("SELECT {COLUMNS} FROM messages {PUSHED} ORDER BY seq");
+    sql.many(
+        &query,
+        &[Value::Ints(seqs.to_vec()), recipient.into()],
+        read_mail,
+    )
+    .await
+}
+
+const PUSHED: &str =
+    "WHERE seq = ANY(?1) AND to_agent = ?2 AND open = true AND status = 'delivered'";
+
+/// Counts another delivery attempt for each message that has retries left. Returns the messages
+/// that are still unsettled and have not expired.
+pub async fn retry(
+    sql: &Sql<'_>,
+    recipient: AgentId,
+    attempts: &[Attempt],
+    now: Timestamp,
+) -> Result<Vec<Mail>, Failure> {
+    let seqs: Vec<i64> = attempts.iter().map(|attempt| whole(attempt.seq)).collect();
+    lock(sql, &seqs).await?;
+
+    let increment_retries = "UPDATE messages SET retries = retries + 1
+        WHERE seq = ?1 AND retries = ?2 AND to_agent = ?3 AND open = true AND status = 'delivered' AND expires_at > ?4";
+    let retryable = attempts
+        .iter()
+        .filter(|attempt| attempt.retries < RETRIES_MAX);
+    let rows: Vec<_> = retryable
+        .map(|attempt| Vec::from(values![attempt.seq, attempt.retries, recipient, now]))
+        .collect();
+    sql.each(increment_retries, &rows).await?;
+
+    let mut unsettled = open_mail(sql, recipient, &seqs).await?;
+    unsettled.retain(|mail| mail.message.expires_at > now);
+    Ok(unsettled)
+}
+
+/// Reads the pushed, unsettled messages among `seqs` again, up to about `bytes_max` bytes.
+pub async fn read_again(
+    sql: &Sql<'_>,
+    recipient: AgentId,
+    seqs: &[u64],
+    bytes_max: usize,
+) -> Result<Vec<Mail>, Failure> {
+    let query = format!("SELECT seq, bytes FROM messages {PUSHED} ORDER BY seq");
+    let sizes = sql
+        .many(&query, &[places(seqs), recipient.into()], read_size)
+        .await?;
+    open_mail(sql, recipient, &within(&sizes, bytes_max)).await
+}
+
+/// Marks messages that have exhausted their retries as dead letters.
+pub async fn fail(
+    sql: &Sql<'_>,
+    recipient: AgentId,
+    seqs: &[u64],
+    now: Timestamp,
+) -> Result<Vec<Outcome>, Failure> {
+    let seqs: Vec<i64> = seqs.iter().map(|seq| whole(*seq)).collect();
+    lock(sql, &seqs).await?;
+    let update = format!(
+        "UPDATE messages SET status = 'failed', lost = 'failed', open = false {PUSHED} AND retries >= ?3 RETURNING {COLUMNS}"
+    );
+    let mut failed = sql
+        .many(
+            &update,
+            &[Value::Ints(seqs), recipient.into(), RETRIES_MAX.into()],
+            read_mail,
+        )
+        .await?;
+
+    failed.sort_by_key(|mail| mail.seq);
+    if !failed.is_empty() {
+        let build_events = || {
+            failed
+                .iter()
+                .map(|mail| WebhookEvent::of_dead_letter(&mail.message, now))
+                .collect()
+        };
+        webhooks::queue_all(sql, build_events).await?;
+    }
+
+    Ok(failed
+        .iter()
+        .map(|mail| Outcome::of(&mail.message, true))
+        .collect())
+}
+
+/// Marks messages as undelivered again, because no subscriber was connected when they were pushed.
+pub async fn requeue(sql: &Sql<'_>, recipient: AgentId, pushed: &[Attempt]) -> Result<(), Failure> {
+    let seqs: Vec<i64> = pushed.iter().map(|attempt| whole(attempt.seq)).collect();
+    lock(sql, &seqs).await?;
+
+    let update = "UPDATE messages SET status = 'queued', retries = 0, delivered_at = NULL
+        WHERE seq = ?1 AND to_agent = ?2 AND open = true AND status = 'delivered' AND retries = ?3";
+    let rows: Vec<_> = pushed
+        .iter()
+        .map(|attempt| Vec::from(values![attempt.seq, recipient, attempt.retries]))
+        .collect();
+    sql.each(update, &rows).await?;
+    Ok(())
+}
+
+/// Queues a message again after all its delivery attempts have failed.
+pub async fn redeliver(sql: &Sql<'_>, id: MessageId, now: Timestamp) -> Result<Message, Failure> {
+    let update = format!(
+        "UPDATE messages SET status = 'queued', lost = NULL, open = true, retries = 0, delivered_at = NULL
+         WHERE id = ?1 AND status = 'failed' AND expires_at > ?2 RETURNING {COLUMNS}"
+    );
+    let recipients = handled::lock_recipients(sql, vec![message(sql, id).await?.to]).await?;
+    let mail = sql
+        .optional(&update, &values![id, now], read_mail)
+        .await?
+        .ok_or(StoreError::Conflict)?;
+    handled::start(sql, &[&mail.message], &recipients, now).await?;
+    Ok(mail.message)
+}
+
+/// Returns whether the sender has an unexpired message with this idempotency key.
+pub async fn is_known(
+    sql: &Sql<'_>,
+    from: AgentId,
+    key: &str,
+    now: Timestamp,
+) -> Result<bool, Failure> {
+    let query =
+        "SELECT 1 FROM messages WHERE from_agent = ?1 AND once_key = ?2 AND expires_at > ?3";
+    sql.exists(query, &values![from, key, now]).await
+}
+
+/// Expires overdue messages and deletes their payloads. Returns the number of messages that the
+/// sweep has passed, and the outcomes of those whose status changed.
+pub async fn expire(
+    sql: &Sql<'_>,
+    now: Timestamp,
+    rows_max: usize,
+) -> Result<(usize, Vec<Outcome>), Failure> {
+    // Locking the sweep's cursor lets only one node sweep at a time.
+    let last_expired_seq: i64 = sql
+        .one(
+            "SELECT expired_upto FROM messages_swept FOR UPDATE",
+            &[],
+            |row| row.take(),
+        )
+        .await?;
+
+    // Usually nothing is overdue, so find the range first, without locking rows or reading
+    // payloads.
+    let select_range_end =
+        "SELECT coalesce(min(seq) FILTER (WHERE expires_at > ?3), max(seq) + 1, 0)
+        FROM (SELECT seq, expires_at FROM messages WHERE seq > ?1 ORDER BY seq LIMIT ?2) oldest";
+    let range_end: i64 = sql
+        .one(
+            select_range_end,
+            &values![last_expired_seq, rows_max, now],
+            |row| row.take(),
+        )
+        .await?;
+
+    let query = format!(
+        "SELECT {COLUMNS} FROM messages WHERE seq > ?1 AND seq < ?2 ORDER BY seq FOR NO KEY UPDATE"
+    );
+    let overdue = sql
+        .many(&query, &values![last_expired_seq, range_end], read_mail)
+        .await?;
+    let Some(last_seq) = overdue.last().map(|mail| mail.seq) else {
+        return Ok((0, Vec::new()));
+    };
+
+    let mut rows = Vec::new();
+    let mut expired = Vec::new();
+    for mail in &overdue {
+        let status = mail.message.status.after_retention(mail.message.guarantee);
+        rows.push(Vec::from(values![mail.seq, status.as_str(), lost(status)]));
+        if status != mail.message.status {
+            expired.push(Outcome {
+                status,
+                ..Outcome::of(&mail.message, true)
+            });
+        }
+    }
+
+    let update = "UPDATE messages SET status = ?2, lost = ?3, open = false, payload = NULL, signature = NULL,
+            once_key = NULL, once_hash = NULL
+        WHERE seq = ?1";
+    sql.each(update, &rows).await?;
+
+    let handoffs = overdue
+        .iter()
+        .filter(|mail| mail.message.kind == TASK_HANDOFF);
+    let handoffs: Vec<_> = handoffs
+        .map(|mail| (mail.message.id, Some(NOT_ANSWERED)))
+        .collect();
+    decline_handoffs(sql, &handoffs, false, now).await?;
+
+    sql.execute(
+        "UPDATE messages_swept SET expired_upto = ?1",
+        &values![last_seq],
+    )
+    .await?;
+    Ok((overdue.len(), expired))
+}
+
+/// Records the highest sequence number, so that SQLite does not use it again. Call this before
+/// deleting messages that may be the newest.
+pub async fn keep_last_seq(sql: &Sql<'_>) -> Result<(), Failure> {
+    if sql.dialect() == Dialect::Postgres {
+        return Ok(());
+    }
+
+    let update = "UPDATE messages_swept SET erased_upto = greatest(erased_upto, coalesce((SELECT max(seq) FROM messages), 0))";
+    sql.execute(update, &[]).await.map(drop)
+}
+
+/// Deletes messages that expired before the cutoff.
+pub async fn purge(
+    sql: &Sql<'_>,
+    expired_before: Timestamp,
+    rows_max: usize,
+) -> Result<usize, Failure> {
+    let purge = "DELETE FROM messages WHERE expires_at <= ?1 AND seq IN
+        (SELECT seq FROM messages WHERE seq <= (SELECT expired_upto FROM messages_swept) ORDER BY seq LIMIT ?2)";
+    sql.execute(purge, &values![expired_before, rows_max]).await
+}
+
+#[async_trait]
+impl MessageStore for SqlStore {
+    async fn accept_messages(&self, new_messages: Vec<NewMessage>) -> StoreResult<Vec<Accepted>> {
+        self.write(transaction!(|sql| accept(sql, &new_messages).await))
+            .await
+    }
+
+    async fn settle_messages(
+        &self,
+        settlements: Vec<Settle>,
+    ) -> StoreResult<Vec<StoreResult<Outcome>>> {
+        self.write(transaction!(|sql| settle(sql, &settlements).await))
+            .await
+    }
+
+    async fn message(&self, id: MessageId) -> StoreResult<Message> {
+        self.read(transaction!(|sql| message(sql, id).await)).await
+    }
+
+    async fn messages(
+        &self,
+        filter: MessageFilter,
+        page: PageRequest,
+    ) -> StoreResult<Page<Message>> {
+        self.read_list(transaction!(|sql| lists::list(sql, &filter, &page).await))
+            .await
+    }
+
+    async fn fetch_mail(
+        &self,
+        to: AgentId,
+        known_seqs: Vec<u64>,
+        count_max: usize,
+        bytes_max: usize,
+        now: Timestamp,
+    ) -> StoreResult<(Vec<Mail>, bool)> {
+        // Nodes poll in case they missed a notification. Usually there is nothing, so check with a
+        // read first.
+        if let Database::Postgres(_) = &self.database {
+            let known_seqs = known_seqs.clone();
+            let oldest_message = self
+                .read(transaction!(
+                    |sql| oldest(sql, to, &known_seqs, 1, now).await
+                ))
+                .await?;
+            if oldest_message.is_empty() {
+                return Ok((Vec::new(), false));
+            }
+        }
+
+        self.write(transaction!(|sql| fetch(
+            sql,
+            to,
+            &known_seqs,
+            count_max,
+            bytes_max,
+            now
+        )
+        .await))
+            .await
+    }
+
+    async fn retry_mail(
+        &self,
+        to: AgentId,
+        attempts: Vec<Attempt>,
+        now: Timestamp,
+    ) -> StoreResult<Vec<Mail>> {
+        self.write(transaction!(|sql| retry(sql, to, &attempts, now).await))
+            .await
+    }
+
+    async fn read_mail(
+        &self,
+        to: AgentId,
+        seqs: Vec<u64>,
+        bytes_max: usize,
+    ) -> StoreResult<Vec<Mail>> {
+        self.read(transaction!(
+            |sql| read_again(sql, to, &seqs, bytes_max).await
+        ))
+        .await
+    }
+
+    async fn fail_mail(
+        &self,
+        to: AgentId,
+        seqs: Vec<u64>,
+        now: Timestamp,
+    ) -> StoreResult<Vec<Outcome>> {
+        self.write(transaction!(|sql| fail(sql, to, &seqs, now).await))
+            .await
+    }
+
+    async fn requeue_mail(&self, to: AgentId, pushed: Vec<Attempt>) -> StoreResult<()> {
+        self.write(transaction!(|sql| requeue(sql, to, &pushed).await))
+            .await
+    }
+
+    async fn redeliver_message(&self, id: MessageId, now: Timestamp) -> StoreResult<Message> {
+        self.write(transaction!(|sql| redeliver(sql, id, now).await))
+            .await
+    }
+
+    async fn is_known(&self, from: AgentId, key: String, now: Timestamp) -> StoreResult<bool> {
+        self.read(transaction!(|sql| is_known(sql, from, &key, now).await))
+            .await
+    }
+
+    async fn waiting_mail(
+        &self,
+        to: AgentId,
+        limit: usize,
+        heavy_threshold: (usize, usize),
+    ) -> StoreResult<Waiting> {
+        self.read(transaction!(|sql| lists::waiting(
+            sql,
+            to,
+            limit,
+            heavy_threshold
+        )
+        .await))
+            .await
+    }
+
+    async fn expire_messages(
+        &self,
+        now: Timestamp,
+        rows_max: usize,
+    ) -> StoreResult<(usize, Vec<Outcome>)> {
+        self.write(transaction!(|sql| expire(sql, now, rows_max).await))
+            .await
+    }
+
+    async fn purge_messages(
+        &self,
+        expired_before: Timestamp,
+        rows_max: usize,
+    ) -> StoreResult<usize> {
+        self.write(transaction!(
+            |sql| purge(sql, expired_before, rows_max).await
+        ))
+        .await
+    }
+}

@@ -1,0 +1,375 @@
+//! The double-entry ledger. An *entry* is one movement of money. It consists of *postings*, each of
+//! which changes the balance of one account. An entry is stored in the same transaction as the
+//! change that causes it, and a unique constraint rejects a second entry for the same operation.
+//!
+//! An account's key is `(kind, account, side)`. `side` distinguishes the two agents' accounts in a
+//! payment channel. For money in escrow or in a payment channel, `holder` is the agent whose money
+//! it is.
+//!
+//! Every entry goes through [`post_all`], which also queues its webhook events, so no event can be
+//! missed. If no webhooks exist, this costs one lookup.
+//!
+//! To avoid deadlocks, a transaction locks accounts last, in key order. Only webhooks are locked
+//! later, and a transaction that has locked a webhook never locks an account afterwards.
+
+use std::collections::BTreeMap;
+
+use async_trait::async_trait;
+use muster_actors::ports::store::{LedgerStore, Page, PageRequest, StoreError, StoreResult};
+use muster_protocol::base::amount::Amount;
+use muster_protocol::base::ids::AgentId;
+use muster_protocol::money::ledger::{
+    Account, Audit, Balance, Delta, Entry, EntryKind, Posting, Totals, Unpostable,
+};
+use muster_protocol::webhooks::WebhookEvent;
+
+use crate::SqlStore;
+use crate::sql::pages::{before, counting, page, page_rows};
+use crate::sql::row::broken;
+use crate::sql::{Dialect, Failure, Row, Sql, Writes, transaction, values};
+use crate::tables::webhooks;
+
+/// Posts an entry and queues its webhook events. A repeated operation fails with
+/// [`StoreError::AlreadyExists`].
+pub async fn post(sql: &Sql<'_>, entry: &Entry) -> Result<(), Failure> {
+    Box::pin(post_all(sql, &[entry])).await
+}
+
+/// Like [`post`] for several entries, in the same number of statements.
+pub async fn post_all(sql: &Sql<'_>, entries: &[&Entry]) -> Result<(), Failure> {
+    if let Some(entry) = entries.iter().find(|entry| !entry.is_balanced()) {
+        // An unbalanced entry is a bug, so no money may move.
+        return Err(StoreError::Unavailable(format!(
+            "the debits and credits of the ledger entry {} do not balance",
+            entry.operation
+        ))
+        .into());
+    }
+
+    if entries.is_empty() {
+        return Ok(());
+    }
+
+    let mut rows = Vec::new();
+    let mut accounts = Accounts::new();
+    for entry in entries {
+        rows.push(Vec::from(values![
+            entry.id,
+            entry.kind.as_str(),
+            &entry.operation,
+            entry.reference.as_ref(),
+            entry.at
+        ]));
+
+        for Posting { account, .. } in &entry.postings {
+            accounts.insert(
+                account.key(),
+                AccountRow {
+                    holder: account.holder(),
+                    balance: 0,
+                    is_funded: false,
+                },
+            );
+        }
+    }
+
+    let insert = "INSERT INTO ledger_entries (id, kind, operation, reference, at) VALUES (?1, ?2, ?3, ?4, ?5)";
+    sql.defer_each(insert, &rows).await?;
+    lock_balances(sql, &mut accounts).await?;
+
+    let mut postings = Vec::new();
+    for entry in entries {
+        for posting in &entry.postings {
+            let (kind, account, side) = posting.account.key();
+            let AccountRow {
+                balance, is_funded, ..
+            } = accounts
+                .get_mut(&(kind, account, side))
+                .ok_or_else(broken)?;
+            *balance = posting.after(*balance).map_err(|problem| match problem {
+                Unpostable::Short(available) => StoreError::InsufficientBalance(available),
+                Unpostable::Overflow => StoreError::LimitReached,
+            })?;
+
+            *is_funded |= entry.kind.funds() && posting.delta.0 > 0;
+            postings.push(Vec::from(values![
+                kind,
+                account,
+                side,
+                entry.id,
+                posting.delta.0
+            ]));
+        }
+    }
+
+    // This is an upsert, although all rows already exist on PostgreSQL. An `UPDATE` of several rows
+    // is planned as a join, and a plan that was cached while the table was small would scan the
+    // entire table.
+    let upsert_balance = "INSERT INTO ledger_accounts (kind, account, side, holder, balance, funded) VALUES (?1, ?2, ?3, ?4, ?5, ?6)
+        ON CONFLICT (kind, account, side) DO UPDATE SET balance = excluded.balance, funded = ledger_accounts.funded OR excluded.funded";
+    let balances = accounts.into_iter().map(|((kind, account, side), row)| {
+        Vec::from(values![
+            kind,
+            account,
+            side,
+            row.holder,
+            row.balance,
+            row.is_funded
+        ])
+    });
+
+    let insert = "INSERT INTO ledger_postings (kind, account, side, entry, delta) VALUES (?1, ?2, ?3, ?4, ?5)";
+    let mut writes = Writes::default();
+    writes.add(upsert_balance, balances);
+    writes.add(insert, postings);
+    writes.run(sql).await?;
+
+    let has_webhook_events = entries
+        .iter()
+        .any(|entry| WebhookEvent::tells_of(entry.kind));
+    if !has_webhook_events {
+        return Ok(());
+    }
+
+    let build_events = || {
+        entries
+            .iter()
+            .filter(|entry| WebhookEvent::tells_of(entry.kind))
+            .filter_map(|entry| WebhookEvent::of_entry(entry))
+            .collect()
+    };
+    webhooks::queue_all(sql, build_events).await
+}
+
+struct AccountRow {
+    holder: Option<AgentId>,
+    balance: i64,
+    /// Whether money has been paid into the account, other than income from other agents.
+    is_funded: bool,
+}
+
+/// Accounts by their key, `(kind, account, side)`.
+type Accounts<'a> = BTreeMap<(&'a str, [u8; 16], i16), AccountRow>;
+
+/// Locks the accounts in key order, and reads their balances.
+async fn lock_balances(sql: &Sql<'_>, accounts: &mut Accounts<'_>) -> Result<(), Failure> {
+    // SQLite has only one writer, so it needs no lock.
+    if sql.dialect() == Dialect::Sqlite {
+        let query =
+            "SELECT balance FROM ledger_accounts WHERE kind = ?1 AND account = ?2 AND side = ?3";
+        for (&(kind, account, side), row) in accounts {
+            row.balance = sql
+                .optional(query, &values![kind, account, side], |row| row.take())
+                .await?
+                .unwrap_or(0);
+        }
+        return Ok(());
+    }
+
+    // A missing account must be created before it can be locked.
+    let lock = "INSERT INTO ledger_accounts (kind, account, side, holder, balance) VALUES (?1, ?2, ?3, ?4, 0)
+        ON CONFLICT (kind, account, side) DO UPDATE SET balance = ledger_accounts.balance RETURNING kind, account, side, balance";
+    let mut keys = Vec::new();
+    for (&(kind, account, side), row) in &*accounts {
+        keys.push(Vec::from(values![kind, account, side, row.holder]));
+    }
+
+    let read = |row: &mut Row<'_>| Ok(((row.take()?, row.take()?, row.take()?), row.take()?));
+    let balances: BTreeMap<(String, [u8; 16], i16), i64> = sql
+        .each_returning(lock, &keys, read)
+        .await?
+        .into_iter()
+        .collect();
+
+    for (&(kind, account, side), row) in accounts {
+        row.balance = *balances
+            .get(&(kind.to_owned(), account, side))
+            .ok_or_else(broken)?;
+    }
+    Ok(())
+}
+
+/// Returns the entry that was posted for an operation.
+pub async fn entry(sql: &Sql<'_>, operation: &str) -> Result<Entry, Failure> {
+    let found = sql
+        .one(
+            &format!("{ENTRIES} WHERE e.operation = ?1"),
+            &values![operation],
+            read_entry,
+        )
+        .await?;
+    with_postings(sql, found).await
+}
+
+const ENTRIES: &str = "SELECT e.id, e.kind, e.operation, e.reference, e.at FROM ledger_entries e";
+
+fn read_entry(row: &mut Row<'_>) -> Result<Entry, Failure> {
+    Ok(Entry {
+        id: row.take()?,
+        kind: row.named(EntryKind::parse)?,
+        operation: row.take()?,
+        reference: row.take()?,
+        at: row.take()?,
+        postings: Vec::new(),
+    })
+}
+
+fn read_posting(row: &mut Row<'_>) -> Result<Posting, Failure> {
+    let kind: &str = row.take()?;
+    let account: [u8; 16] = row.take()?;
+    let side: i16 = row.take()?;
+    let account = Account::from_key(kind, account, side, row.take::<Option<AgentId>>()?)
+        .ok_or_else(broken)?;
+    Ok(Posting {
+        account,
+        delta: Delta(row.take()?),
+    })
+}
+
+async fn with_postings(sql: &Sql<'_>, entry: Entry) -> Result<Entry, Failure> {
+    let list = "SELECT p.kind, p.account, p.side, a.holder, p.delta FROM ledger_postings p
+        JOIN ledger_accounts a ON a.kind = p.kind AND a.account = p.account AND a.side = p.side
+        WHERE p.entry = ?1 ORDER BY p.kind, p.account, p.side";
+    let postings = sql.many(list, &values![entry.id], read_posting).await?;
+    Ok(Entry { postings, ..entry })
+}
+
+/// Returns a page of an account's entries, newest first.
+pub async fn entries_of(
+    sql: &Sql<'_>,
+    account: Account,
+    request: &PageRequest,
+) -> Result<Page<Entry>, Failure> {
+    let (kind, account, side) = account.key();
+    let matches_account = "kind = ?1 AND account = ?2 AND side = ?3";
+    let count_query = counting(&format!("ledger_postings WHERE {matches_account}"));
+    let total = sql
+        .count(&count_query, &values![kind, account, side])
+        .await?;
+
+    let list = format!(
+        "{ENTRIES} WHERE e.id IN (SELECT entry FROM ledger_postings WHERE {matches_account} AND entry < ?4
+            ORDER BY entry DESC LIMIT ?5) ORDER BY e.id DESC"
+    );
+
+    let values = values![kind, account, side, before(request), page_rows(request)];
+    let mut items = Vec::new();
+    for found in sql.many(&list, &values, read_entry).await? {
+        items.push(with_postings(sql, found).await?);
+    }
+
+    Ok(page(items, request.limit, total, |entry| {
+        *entry.id.as_bytes()
+    }))
+}
+
+/// Returns an account's available balance, and the money that it has in escrow or payment channels.
+pub async fn balance(sql: &Sql<'_>, account: Account) -> Result<Balance, Failure> {
+    let (kind, account_id, side) = account.key();
+    let select_balance = "SELECT balance, funded FROM ledger_accounts WHERE kind = ?1 AND account = ?2 AND side = ?3";
+    let read = |row: &mut Row<'_>| Ok((row.take::<i64>()?, row.take::<bool>()?));
+    let (available, is_funded) = sql
+        .optional(select_balance, &values![kind, account_id, side], read)
+        .await?
+        .unwrap_or_default();
+
+    let escrow: i64 = match account {
+        Account::Agent(_) => {
+            let select_escrow = "SELECT coalesce(sum(balance), 0)::bigint FROM ledger_accounts WHERE holder = ?1 AND balance > 0";
+            sql.one(select_escrow, &values![account_id], |row| row.take())
+                .await?
+        }
+        _ => 0,
+    };
+
+    Ok(Balance {
+        is_funded,
+        available: Amount::from_micros(available).unwrap_or_default(),
+        escrow: Amount::from_micros(escrow).unwrap_or_default(),
+    })
+}
+
+/// Returns the balances of the fee account and the external account, and the sum of all accounts.
+pub async fn totals(sql: &Sql<'_>) -> Result<Totals, Failure> {
+    let sums = "SELECT coalesce(sum(balance) FILTER (WHERE kind = 'fees'), 0)::bigint,
+        coalesce(sum(balance) FILTER (WHERE kind = 'external'), 0)::bigint, coalesce(sum(balance), 0)::bigint
+        FROM ledger_accounts";
+    let read = |row: &mut Row<'_>| {
+        Ok(Totals {
+            fees: row.take()?,
+            external: Delta(row.take()?),
+            sum: Delta(row.take()?),
+        })
+    };
+    sql.one(sums, &[], read).await
+}
+
+/// Checks that entries are balanced and that balances match their postings.
+pub async fn audit(sql: &Sql<'_>) -> Result<Audit, Failure> {
+    // The audit is a single statement, so that it sees a consistent snapshot.
+    let query = "SELECT (SELECT count(*) FROM ledger_accounts), (SELECT count(*) FROM ledger_entries),
+        (SELECT count(*) FROM ledger_entries e
+            WHERE coalesce((SELECT sum(delta) FROM ledger_postings p WHERE p.entry = e.id), 1) <> 0),
+        (SELECT count(*) FROM ledger_accounts a WHERE balance <> coalesce((SELECT sum(delta)
+            FROM ledger_postings p WHERE p.kind = a.kind AND p.account = a.account AND p.side = a.side), 0)),
+        (SELECT coalesce(sum(balance), 0)::bigint FROM ledger_accounts)";
+
+    let read = |row: &mut Row<'_>| {
+        Ok(Audit {
+            accounts: row.take()?,
+            entries: row.take()?,
+            unbalanced_entries: row.take()?,
+            mismatched_accounts: row.take()?,
+            sum_micros: row.take()?,
+        })
+    };
+    sql.one(query, &[], read).await
+}
+
+#[async_trait]
+impl LedgerStore for SqlStore {
+    async fn post_entry(&self, new_entry: Entry) -> StoreResult<Option<Entry>> {
+        let operation = new_entry.operation.clone();
+        match self
+            .write(transaction!(|sql| post(sql, &new_entry).await))
+            .await
+        {
+            Ok(()) => Ok(None),
+            Err(StoreError::AlreadyExists) => {
+                let existing = self
+                    .read(transaction!(|sql| entry(sql, &operation).await))
+                    .await;
+
+                // The conflicting entry may be missing, because it may have been in the same group
+                // commit and have been rolled back together with this entry.
+                let to_retryable_error = |_| {
+                    StoreError::Unavailable(
+                        "the ledger entry was not stored, because another entry in the same database \
+                    transaction failed. Retry the request"
+                            .into(),
+                    )
+                };
+                existing.map(Some).map_err(to_retryable_error)
+            }
+            Err(error) => Err(error),
+        }
+    }
+
+    async fn balance(&self, account: Account) -> StoreResult<Balance> {
+        self.read(transaction!(|sql| balance(sql, account).await))
+            .await
+    }
+
+    async fn entries_of(&self, account: Account, page: PageRequest) -> StoreResult<Page<Entry>> {
+        self.read(transaction!(|sql| entries_of(sql, account, &page).await))
+            .await
+    }
+
+    async fn ledger_totals(&self) -> StoreResult<Totals> {
+        self.read(transaction!(|sql| totals(sql).await)).await
+    }
+
+    async fn audit(&self) -> StoreResult<Audit> {
+        self.read(transaction!(|sql| audit(sql).await)).await
+    }
+}

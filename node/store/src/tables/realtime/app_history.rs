@@ -1,0 +1,441 @@
+//! Stores the message history of apps' realtime channels.
+//!
+//! A publisher locks the channel's row in `app_channels`, which holds the last sequence number
+//! (`seq`) and the total bytes ever published. In `app_messages`, `said` is the published message,
+//! and `bytes_end` is the channel's total after that message. `app_message_keys` holds the
+//! idempotency keys of recent messages.
+
+use std::collections::{BTreeMap, HashMap, HashSet};
+
+use async_trait::async_trait;
+use muster_actors::ports::store::{
+    AppHistoryStore, ChannelSpan, SavedPosition, StoreResult, SubscriptionKey,
+};
+use muster_protocol::base::idempotency::KEPT_MS;
+use muster_protocol::base::ids::AppId;
+use muster_protocol::base::json::Json;
+use muster_protocol::base::time::Timestamp;
+use muster_protocol::realtime::frame::with_kept;
+use muster_protocol::realtime::log::{
+    Batch, CHANNEL_BYTES_MAX, ChannelId, GroupMessage, MessageStamp, Position, Publication, Stored,
+};
+use muster_protocol::realtime::namespace::Retention;
+
+use super::app_positions;
+use crate::SqlStore;
+use crate::sql::{Failure, Row, Sql, Value, transaction, values};
+use crate::tables::row_counts;
+
+fn read_kept(row: &mut Row<'_>) -> Result<MessageStamp, Failure> {
+    Ok(MessageStamp {
+        id: row.take()?,
+        seq: row.take()?,
+        ts: row.take()?,
+    })
+}
+
+/// Creates the missing rows of these publications' channels. Returns the channels that were not
+/// created, because their app already has `channels_max` channels.
+async fn create(
+    sql: &Sql<'_>,
+    publications: &[Publication],
+    channels_max: usize,
+) -> Result<HashSet<ChannelId>, Failure> {
+    let apps_by_channel: BTreeMap<ChannelId, AppId> = publications
+        .iter()
+        .map(|publication| (publication.channel, publication.app))
+        .collect();
+    let select_existing = "SELECT id FROM app_channels WHERE id = ANY(?1)";
+    let existing = sql
+        .many(
+            select_existing,
+            &[Value::ids(apps_by_channel.keys().copied())],
+            |row| row.take(),
+        )
+        .await?;
+
+    let existing: HashSet<ChannelId> = existing.into_iter().collect();
+    let mut missing: BTreeMap<AppId, Vec<ChannelId>> = BTreeMap::new();
+    for (channel, app) in apps_by_channel
+        .into_iter()
+        .filter(|(channel, _)| !existing.contains(channel))
+    {
+        missing.entry(app).or_default().push(channel);
+    }
+
+    // To avoid deadlocks, the apps' channel counts are locked in the order of the apps' ids, and
+    // before any channel.
+    let mut new_rows = Vec::new();
+    let mut refused = HashSet::new();
+    for (app, mut channels) in missing {
+        let channel_count =
+            row_counts::locked(sql, row_counts::APP_CHANNELS, app.as_bytes()).await?;
+        let capacity = channels_max.saturating_sub(channel_count);
+        refused.extend(channels.split_off(capacity.min(channels.len())));
+
+        for channel in channels {
+            new_rows.push(Vec::from(values![channel, app]));
+        }
+    }
+
+    // A channel that was purged earlier continues from its last sequence number.
+    let insert = "INSERT INTO app_channels (id, app, last_seq, bytes, ends_at)
+        VALUES (?1, ?2, coalesce((SELECT last_seq FROM app_purged_channels WHERE id = ?1), 0), 0, 0)
+        ON CONFLICT (id) DO NOTHING";
+    sql.each(insert, &new_rows).await?;
+    Ok(refused)
+}
+
+/// Stores messages in order. [`Batch`] assigns their sequence numbers and detects duplicates. A
+/// result is `None` if the message's app has reached its limit of channels with history.
+pub async fn publish(
+    sql: &Sql<'_>,
+    publications: &[Publication],
+    channels_max: usize,
+) -> Result<Vec<Option<Stored>>, Failure> {
+    let channels: HashSet<ChannelId> = publications
+        .iter()
+        .map(|publication| publication.channel)
+        .collect();
+    let lock =
+        "SELECT id, last_seq, bytes FROM app_channels WHERE id = ANY(?1) ORDER BY id FOR UPDATE";
+    let read = |row: &mut Row<'_>| {
+        Ok((
+            row.take()?,
+            Position {
+                seq: row.take()?,
+                bytes: row.take()?,
+            },
+        ))
+    };
+
+    let (refused, positions) = loop {
+        let refused = create(sql, publications, channels_max).await?;
+        let locked_rows = sql
+            .many(lock, &[Value::ids(channels.iter().copied())], read)
+            .await?;
+        let positions: HashMap<ChannelId, Position> = locked_rows.into_iter().collect();
+
+        // Retry if an idle channel was purged in between.
+        if channels
+            .iter()
+            .all(|channel| refused.contains(channel) || positions.contains_key(channel))
+        {
+            break (refused, positions);
+        }
+    };
+
+    let idempotency_keys = |publication: &Publication| {
+        publication
+            .key
+            .as_ref()
+            .map(|key| Vec::from(values![publication.channel, key.to_vec()]))
+    };
+    let idempotency_keys: Vec<_> = publications.iter().filter_map(idempotency_keys).collect();
+
+    // Read the keys after locking the channels, to see keys that another transaction has just
+    // added.
+    let select_known_keys = "SELECT channel, key, id, seq, published_at FROM app_message_keys WHERE channel = ?1 AND key = ?2";
+    let read = |row: &mut Row<'_>| Ok(((row.take()?, row.take()?), read_kept(row)?));
+    let known_keys = sql
+        .each_returning(select_known_keys, &idempotency_keys, read)
+        .await?
+        .into_iter()
+        .collect();
+
+    let mut batch = Batch {
+        positions,
+        known: known_keys,
+    };
+    let mut stored = Vec::new();
+    let mut message_rows = Vec::new();
+    let mut key_rows = Vec::new();
+    let mut last_publications: BTreeMap<ChannelId, &Publication> = BTreeMap::new();
+    for publication in publications {
+        if refused.contains(&publication.channel) {
+            stored.push(None);
+            continue;
+        }
+
+        let outcome = batch.take(publication);
+        stored.push(Some(outcome));
+        let Stored::New(MessageStamp { id, seq, ts }) = outcome else {
+            continue;
+        };
+
+        let Publication {
+            channel,
+            key,
+            said: message,
+            ..
+        } = publication;
+        let bytes = batch
+            .positions
+            .get(channel)
+            .map_or(0, |position| position.bytes);
+        message_rows.push(Vec::from(values![*channel, seq, id, ts, bytes, message]));
+        key_rows.extend(
+            key.as_ref()
+                .map(|key| Vec::from(values![*channel, key.to_vec(), id, seq, ts])),
+        );
+        last_publications.insert(*channel, publication);
+    }
+
+    let insert = "INSERT INTO app_messages (channel, seq, id, published_at, bytes_end, said)
+        VALUES (?1, ?2, ?3, ?4, ?5, ?6)";
+    sql.each(insert, &message_rows).await?;
+    let insert = "INSERT INTO app_message_keys (channel, key, id, seq, published_at) VALUES (?1, ?2, ?3, ?4, ?5)";
+    sql.each(insert, &key_rows).await?;
+
+    let mut position_rows = Vec::new();
+    let mut retention_bounds = Vec::new();
+
+    for (channel, Publication { retention, now, .. }) in last_publications {
+        let Position { seq, bytes } = batch.positions.get(&channel).copied().unwrap_or_default();
+        let ends_at = now.plus_ms(i64::try_from(retention.ms).unwrap_or(i64::MAX));
+        position_rows.push(Vec::from(values![channel, seq, bytes, ends_at]));
+        let trim_up_to_seq = seq.saturating_sub(retention.messages.into());
+        let trim_up_to_bytes = bytes.saturating_sub(CHANNEL_BYTES_MAX);
+        retention_bounds.push(Vec::from(values![
+            channel,
+            trim_up_to_seq,
+            trim_up_to_bytes,
+            retention.gone_before(*now)
+        ]));
+    }
+
+    let update_position = "UPDATE app_channels SET last_seq = ?2, bytes = ?3, ends_at = greatest(ends_at, ?4) WHERE id = ?1";
+    sql.each(update_position, &position_rows).await?;
+
+    // Delete everything before the first message that is within retention.
+    let trim = "DELETE FROM app_messages WHERE channel = ?1 AND seq < (
+        SELECT seq FROM app_messages WHERE channel = ?1 AND seq > ?2 AND bytes_end > ?3 AND published_at > ?4
+        ORDER BY seq LIMIT 1)";
+    sql.each(trim, &retention_bounds).await?;
+    Ok(stored)
+}
+
+/// Returns the range of a channel's history that is still available under `retention`.
+pub async fn span(
+    sql: &Sql<'_>,
+    channel: ChannelId,
+    retention: Retention,
+    now: Timestamp,
+) -> Result<ChannelSpan, Failure> {
+    let select_last_seq = "SELECT coalesce((SELECT last_seq FROM app_channels WHERE id = ?1),
+        (SELECT last_seq FROM app_purged_channels WHERE id = ?1), 0)";
+    let last_seq: u64 = sql
+        .optional(select_last_seq, &values![channel], |row| row.take())
+        .await?
+        .unwrap_or_default();
+
+    let select_first_seq =
+        "SELECT seq FROM app_messages WHERE channel = ?1 AND seq > ?2 AND published_at > ?3 AND seq <= ?4
+        ORDER BY seq LIMIT 1";
+    let trimmed_up_to_seq = last_seq.saturating_sub(retention.messages.into());
+    let values = values![
+        channel,
+        trimmed_up_to_seq,
+        retention.gone_before(now),
+        last_seq
+    ];
+    let first_seq: Option<u64> = sql
+        .optional(select_first_seq, &values, |row| row.take())
+        .await?;
+    Ok(ChannelSpan {
+        last: last_seq,
+        kept: first_seq.map_or(0, |first_seq| last_seq + 1 - first_seq),
+    })
+}
+
+/// Returns a channel's messages after `after_seq` and up to `up_to`, in order. The first message
+/// does not count towards `bytes_max`.
+pub async fn messages(
+    sql: &Sql<'_>,
+    channel: ChannelId,
+    after_seq: u64,
+    up_to: u64,
+    rows_max: usize,
+    bytes_max: usize,
+) -> Result<Vec<(MessageStamp, Json)>, Failure> {
+    let query = "SELECT id, seq, published_at, said FROM app_messages
+        WHERE channel = ?1 AND seq > ?2 AND seq <= ?3 AND bytes_end <= ?5 + (
+            SELECT bytes_end FROM app_messages WHERE channel = ?1 AND seq > ?2 ORDER BY seq LIMIT 1)
+        ORDER BY seq LIMIT ?4";
+    let values = values![channel, after_seq, up_to, rows_max, bytes_max];
+    sql.many(query, &values, |row| Ok((read_kept(row)?, row.take()?)))
+        .await
+}
+
+/// Deletes expired messages, idempotency keys, channels and subscription positions. Returns the
+/// number of deleted rows.
+pub async fn purge(sql: &Sql<'_>, now: Timestamp, rows_max: usize) -> Result<usize, Failure> {
+    let delete_from_idle_channels = "DELETE FROM app_messages WHERE ctid = ANY(ARRAY(
+        SELECT app_messages.ctid FROM app_channels JOIN app_messages ON app_messages.channel = app_channels.id
+        WHERE app_channels.ends_at <= ?1 LIMIT ?2))";
+    let messages = sql
+        .execute(delete_from_idle_channels, &values![now, rows_max])
+        .await?;
+
+    let before = now.plus_ms(-KEPT_MS);
+    let delete_keys = "DELETE FROM app_message_keys WHERE ctid = ANY(ARRAY(
+        SELECT ctid FROM app_message_keys WHERE published_at <= ?1 LIMIT ?2))";
+    let keys = sql.execute(delete_keys, &values![before, rows_max]).await?;
+
+    let channels = purge_channels(sql, before, rows_max).await?;
+    Ok(messages + keys + channels + app_positions::purge(sql, now, rows_max).await?)
+}
+
+struct PurgedChannel {
+    id: ChannelId,
+    app: AppId,
+    last_seq: u64,
+    app_exists: bool,
+}
+
+/// Deletes the empty channels whose history expired before `before`. Each channel's last sequence
+/// number is saved in `app_purged_channels` for as long as its app exists, so that no number is
+/// used twice.
+async fn purge_channels(
+    sql: &Sql<'_>,
+    before: Timestamp,
+    rows_max: usize,
+) -> Result<usize, Failure> {
+    let delete = "DELETE FROM app_channels WHERE ends_at <= ?1 AND id = ANY(ARRAY(
+        SELECT id FROM app_channels WHERE ends_at <= ?1
+            AND NOT EXISTS (SELECT 1 FROM app_messages WHERE channel = app_channels.id) LIMIT ?2))
+        RETURNING id, app, last_seq, EXISTS (SELECT 1 FROM apps WHERE apps.id = app_channels.app)";
+    let read = |row: &mut Row<'_>| {
+        Ok(PurgedChannel {
+            id: row.take()?,
+            app: row.take()?,
+            last_seq: row.take()?,
+            app_exists: row.take()?,
+        })
+    };
+    let purged = sql.many(delete, &values![before, rows_max], read).await?;
+
+    let save_last_seq = "INSERT INTO app_purged_channels (id, app, last_seq) VALUES (?1, ?2, ?3)
+        ON CONFLICT (id) DO UPDATE SET last_seq = excluded.last_seq";
+    let last_seq_rows: Vec<_> = purged
+        .iter()
+        .filter(|channel| channel.app_exists)
+        .map(|channel| Vec::from(values![channel.id, channel.app, channel.last_seq]))
+        .collect();
+
+    sql.each(save_last_seq, &last_seq_rows).await?;
+
+    let delete_for_removed_apps = "DELETE FROM app_purged_channels WHERE id = ANY(ARRAY(
+        SELECT id FROM app_purged_channels WHERE app IN (SELECT id FROM removed_apps) LIMIT ?1))";
+    let deleted_seq_count = sql
+        .execute(delete_for_removed_apps, &values![rows_max])
+        .await?;
+    let delete_finished_apps = "DELETE FROM removed_apps WHERE NOT EXISTS (SELECT 1 FROM app_purged_channels WHERE app = removed_apps.id)";
+    sql.execute(delete_finished_apps, &[]).await?;
+    Ok(purged.len() + deleted_seq_count)
+}
+
+/// Expires an app's history, which is then purged in batches.
+pub async fn forget_app(sql: &Sql<'_>, app: AppId) -> Result<(), Failure> {
+    sql.execute(
+        "UPDATE app_channels SET ends_at = 0 WHERE app = ?1",
+        &values![app],
+    )
+    .await?;
+    sql.execute(
+        "INSERT INTO removed_apps (id) VALUES (?1) ON CONFLICT (id) DO NOTHING",
+        &values![app],
+    )
+    .await?;
+    Ok(())
+}
+
+/// Returns the copies to queue for consumer groups, in which only one subscriber processes each
+/// message. Duplicates get no copies, and each copy includes its message's sequence number.
+fn copies_of(publications: &[Publication], stored: &[Option<Stored>]) -> Vec<GroupMessage> {
+    let mut copies = Vec::new();
+    for (publication, stored) in publications.iter().zip(stored) {
+        if let Some(Stored::New(stamp)) = stored {
+            copies.extend(publication.copies.iter().map(|copy| GroupMessage {
+                said: with_kept(&copy.said, stamp, None),
+                ..copy.clone()
+            }));
+        }
+    }
+    copies
+}
+
+#[async_trait]
+impl AppHistoryStore for SqlStore {
+    async fn publish(
+        &self,
+        publications: Vec<Publication>,
+        channels_max: usize,
+    ) -> StoreResult<Vec<Option<Stored>>> {
+        self.write(transaction!(|sql| {
+            let stored = publish(sql, &publications, channels_max).await?;
+            crate::tables::tasks::jobs::entries::add_messages(
+                sql,
+                &copies_of(&publications, &stored),
+            )
+            .await?;
+            Ok(stored)
+        }))
+        .await
+    }
+
+    async fn channel_span(
+        &self,
+        channel: ChannelId,
+        retention: Retention,
+        now: Timestamp,
+    ) -> StoreResult<ChannelSpan> {
+        self.read(transaction!(|sql| span(sql, channel, retention, now).await))
+            .await
+    }
+
+    async fn channel_messages(
+        &self,
+        channel: ChannelId,
+        after: u64,
+        up_to: u64,
+        count_max: usize,
+        bytes_max: usize,
+    ) -> StoreResult<Vec<(MessageStamp, Json)>> {
+        self.read(transaction!(|sql| messages(
+            sql, channel, after, up_to, count_max, bytes_max
+        )
+        .await))
+            .await
+    }
+
+    async fn save_positions(&self, positions: Vec<SavedPosition>) -> StoreResult<()> {
+        self.write(transaction!(
+            |sql| app_positions::save(sql, &positions).await
+        ))
+        .await
+    }
+
+    async fn take_position(
+        &self,
+        key: SubscriptionKey,
+        now: Timestamp,
+    ) -> StoreResult<Option<u64>> {
+        // Most subscriptions have no saved position, so check with a read and avoid waiting for a
+        // write.
+        let positions = self
+            .read(transaction!(|sql| app_positions::of(sql, key, now).await))
+            .await?;
+        if positions.is_empty() {
+            return Ok(None);
+        }
+
+        self.write(transaction!(|sql| app_positions::take(sql, key, now).await))
+            .await
+    }
+
+    async fn purge_channels(&self, now: Timestamp, rows_max: usize) -> StoreResult<usize> {
+        self.write(transaction!(|sql| purge(sql, now, rows_max).await))
+            .await
+    }
+}

@@ -1,0 +1,195 @@
+//! Stores interventions. An intervention is a question that a program in a realtime app asks a
+//! person, and `peer` is the connected client to which it is addressed. A question is *settled*
+//! once it is no longer waiting for an answer.
+
+use async_trait::async_trait;
+use muster_actors::ports::store::{InterventionStore, StoreError, StoreResult};
+use muster_protocol::base::idempotency::Hash;
+use muster_protocol::base::ids::{AppId, InterventionId};
+use muster_protocol::base::json::Json;
+use muster_protocol::base::time::Timestamp;
+use muster_protocol::realtime::intervention::Intervention;
+
+use super::apps;
+use crate::SqlStore;
+use crate::damage::Damage;
+use crate::sql::{Failure, Row, Sql, transaction, values};
+use crate::tables::row_counts;
+
+/// Adds a question, or returns the existing one with the same idempotency key.
+pub async fn ask(
+    sql: &Sql<'_>,
+    app: AppId,
+    question: &Intervention,
+    key: Option<&Hash>,
+    open_max: usize,
+) -> Result<Intervention, Failure> {
+    // The app is locked, so that concurrent requests neither exceed the limit nor duplicate a key.
+    apps::hold(sql, app).await?;
+
+    let key = key.map(|key| key.to_vec());
+    let select_by_key = "SELECT body FROM interventions WHERE app = ?1 AND key = ?2";
+    if key.is_some()
+        && let Some(existing) = sql
+            .optional(select_by_key, &values![app, key.clone()], |row| {
+                row.document()
+            })
+            .await?
+    {
+        return Ok(existing);
+    }
+
+    if row_counts::of(sql, row_counts::OPEN_INTERVENTIONS, app.as_bytes()).await? >= open_max {
+        return Err(StoreError::LimitReached.into());
+    }
+
+    let insert = "INSERT INTO interventions (id, app, peer, key, ends_at, body) VALUES (?1, ?2, ?3, ?4, ?5, ?6)";
+    let values = values![
+        question.id,
+        app,
+        &question.to,
+        key,
+        question.deadline,
+        Json::of(question)
+    ];
+    sql.execute(insert, &values).await?;
+    Ok(question.clone())
+}
+
+/// Stores a question's outcome. Fails with `Conflict` if the question is already settled.
+pub async fn settle(sql: &Sql<'_>, app: AppId, question: &Intervention) -> Result<(), Failure> {
+    let update = "UPDATE interventions SET settled_at = ?3, body = ?4 WHERE id = ?1 AND app = ?2 AND settled_at IS NULL";
+    let values = values![question.id, app, question.settled, Json::of(question)];
+    if sql.execute(update, &values).await? == 0 {
+        Err(StoreError::Conflict.into())
+    } else {
+        Ok(())
+    }
+}
+
+/// Returns an app's open questions, oldest first.
+pub async fn open(
+    sql: &Sql<'_>,
+    app: AppId,
+    peer: Option<&str>,
+    after: Option<InterventionId>,
+    limit: usize,
+) -> Result<Vec<Intervention>, Failure> {
+    let matches_peer = if peer.is_some() {
+        "peer = ?3"
+    } else {
+        "?3::text IS NULL"
+    };
+    let query = format!(
+        "SELECT body FROM interventions WHERE app = ?1 AND {matches_peer} AND id > ?4 AND settled_at IS NULL ORDER BY id LIMIT ?2"
+    );
+    let after = after.map_or([0; 16], |after| *after.as_bytes());
+    sql.many(&query, &values![app, limit, peer, after], |row| {
+        row.document()
+    })
+    .await
+}
+
+pub async fn one(sql: &Sql<'_>, app: AppId, id: InterventionId) -> Result<Intervention, Failure> {
+    let find = "SELECT body FROM interventions WHERE app = ?1 AND id = ?2";
+    sql.one(find, &values![app, id], |row| row.document()).await
+}
+
+/// Returns the open questions whose deadline has passed, each with its app. Damaged rows are
+/// skipped.
+pub async fn due(
+    sql: &Sql<'_>,
+    now: Timestamp,
+    limit: usize,
+) -> Result<Vec<(AppId, Intervention)>, Failure> {
+    let query = "SELECT app, body FROM interventions WHERE settled_at IS NULL AND ends_at <= ?1 ORDER BY ends_at LIMIT ?2";
+    let read = |row: &mut Row<'_>| {
+        let app: AppId = row.take()?;
+        Ok(row
+            .cell()?
+            .document_unless(Damage::somewhere_in("interventions"))?
+            .map(|question| (app, question)))
+    };
+
+    let questions = sql.many(query, &values![now, limit], read).await?;
+    Ok(questions.into_iter().flatten().collect())
+}
+
+/// Deletes questions settled before the cutoff.
+pub async fn purge(
+    sql: &Sql<'_>,
+    settled_before: Timestamp,
+    rows_max: usize,
+) -> Result<usize, Failure> {
+    let purge = "DELETE FROM interventions WHERE id = ANY(ARRAY(
+        SELECT id FROM interventions WHERE settled_at < ?1 LIMIT ?2 FOR UPDATE SKIP LOCKED))";
+    sql.execute(purge, &values![settled_before, rows_max]).await
+}
+
+#[async_trait]
+impl InterventionStore for SqlStore {
+    async fn ask(
+        &self,
+        app: AppId,
+        question: Intervention,
+        key: Option<Hash>,
+        open_max: usize,
+    ) -> StoreResult<Intervention> {
+        self.write(transaction!(|sql| ask(
+            sql,
+            app,
+            &question,
+            key.as_ref(),
+            open_max
+        )
+        .await))
+            .await
+    }
+
+    async fn intervention(&self, app: AppId, id: InterventionId) -> StoreResult<Intervention> {
+        self.read(transaction!(|sql| one(sql, app, id).await)).await
+    }
+
+    async fn open_interventions(
+        &self,
+        app: AppId,
+        peer: Option<String>,
+        after: Option<InterventionId>,
+        limit: usize,
+    ) -> StoreResult<Vec<Intervention>> {
+        self.read(transaction!(|sql| open(
+            sql,
+            app,
+            peer.as_deref(),
+            after,
+            limit
+        )
+        .await))
+            .await
+    }
+
+    async fn settle_intervention(&self, app: AppId, settled: Intervention) -> StoreResult<()> {
+        self.write(transaction!(|sql| settle(sql, app, &settled).await))
+            .await
+    }
+
+    async fn due_interventions(
+        &self,
+        now: Timestamp,
+        limit: usize,
+    ) -> StoreResult<Vec<(AppId, Intervention)>> {
+        self.read(transaction!(|sql| due(sql, now, limit).await))
+            .await
+    }
+
+    async fn purge_interventions(
+        &self,
+        settled_before: Timestamp,
+        rows_max: usize,
+    ) -> StoreResult<usize> {
+        self.write(transaction!(
+            |sql| purge(sql, settled_before, rows_max).await
+        ))
+        .await
+    }
+}

@@ -1,0 +1,86 @@
+//! The sweep that deletes the chunks of ended tasks once their retention period has passed.
+
+use muster_actors::ports::store::StoreError;
+use muster_protocol::base::ids::TaskId;
+use muster_protocol::base::time::Timestamp;
+
+use crate::sql::{Dialect, Failure, Sql, Value, values};
+use crate::tables::conversations::history;
+use crate::tables::tasks::chunk_deletion::{
+    CHUNK_COUNT, STREAMS, drop_chunks, drop_streams, first_within,
+};
+
+/// Returns the maximum number of streams that one transaction deletes. It is lower for SQLite,
+/// where all other writes wait for the transaction.
+const fn streams_max(dialect: Dialect) -> usize {
+    match dialect {
+        Dialect::Sqlite => 64,
+        Dialect::Postgres => 512,
+    }
+}
+
+/// Deletes up to about `rows_max` chunks of the tasks that ended before `ended_before`, and returns
+/// how many were deleted.
+pub async fn purge(
+    sql: &Sql<'_>,
+    ended_before: Timestamp,
+    rows_max: usize,
+) -> Result<usize, Failure> {
+    // Nodes that purge concurrently each take different tasks.
+    let lock_expired_tasks = format!(
+        "SELECT id, {CHUNK_COUNT} FROM tasks WHERE has_chunks = true AND ended_at IS NOT NULL AND ended_at < ?1
+         ORDER BY ended_at LIMIT ?2 FOR NO KEY UPDATE SKIP LOCKED"
+    );
+    let params = values![ended_before, streams_max(sql.dialect())];
+    let mut expired: Vec<(TaskId, usize)> = sql
+        .many(&lock_expired_tasks, &params, |row| {
+            Ok((row.take()?, row.take()?))
+        })
+        .await?;
+
+    let locked_streams = STREAMS
+        .try_lock(
+            sql,
+            expired.iter().map(|(task, _)| *task.as_bytes()).collect(),
+        )
+        .await?;
+    if locked_streams.len() == streams_max(sql.dialect()) {
+        // More streams may have expired behind the locked ones, so the caller must not conclude
+        // that the work is done.
+        return Err(StoreError::Locked.into());
+    }
+
+    expired.retain(|(task, _)| !locked_streams.contains(task.as_bytes()));
+    let Some(&(first_task, _)) = expired.first() else {
+        return Ok(0);
+    };
+
+    // Take the streams that fit into the limit completely. If not even the first fits, delete only
+    // a part of that stream.
+    let (fitting_tasks, chunk_count) = first_within(&expired, rows_max);
+    let tasks = if fitting_tasks.is_empty() {
+        &[first_task][..]
+    } else {
+        &fitting_tasks
+    };
+    Box::pin(history::preserve(sql, tasks)).await?;
+    sql.defer(
+        "DELETE FROM worker_checkpoints WHERE task = ANY(?1)",
+        &[Value::ids(tasks.iter().copied())],
+    )
+    .await?;
+
+    if fitting_tasks.is_empty() {
+        // Report progress even if no chunk was left, so that the caller continues with the next
+        // stream.
+        return Ok(drop_chunks(sql, first_task, rows_max).await?.max(1));
+    }
+
+    drop_streams(sql, &fitting_tasks).await?;
+    sql.defer(
+        "UPDATE tasks SET has_chunks = false WHERE id = ANY(?1)",
+        &[Value::ids(fitting_tasks)],
+    )
+    .await?;
+    Ok(chunk_count)
+}

@@ -1,0 +1,316 @@
+//! Claims and reads the output streams of tasks. Appending chunks is specific to each database: see
+//! [`crate::sqlite::journal`] and [`crate::postgres::appends`].
+//!
+//! Only the node that has claimed a stream may write to it. Each claim gets a higher *epoch*
+//! number, by which the store rejects the writes of a former owner.
+//!
+//! New chunks are first written to a *journal*, which stores the chunks of many streams together,
+//! and are later moved to each stream's own rows. With SQLite, the chunks that are still in the
+//! journal are read from a copy in memory, the *memtable*.
+
+pub(crate) mod expiry;
+pub(crate) mod tickets;
+
+use async_trait::async_trait;
+use muster_actors::ports::store::{
+    Append, AppendDone, StoreResult, StreamHead, StreamStore, TaskStore,
+};
+use muster_protocol::base::ids::TaskId;
+use muster_protocol::base::time::Timestamp;
+use muster_protocol::streams::chunk::Chunk;
+use parking_lot::Mutex;
+use smol_str::SmolStr;
+
+use super::tasks::reads;
+use super::tasks::stream_output;
+use crate::append::AppendReply;
+use crate::logs::reading::{Log, read_chunks};
+use crate::logs::{FORMAT, journals};
+use crate::postgres::clocks::any_writer_before;
+use crate::sql::{Dialect, Failure, Sql, transaction, values};
+use crate::sqlite::journal::{self, Memtable};
+use crate::{Database, SqlStore};
+
+/// Claims a stream with a new epoch, unless its task has ended. Returns the stream's current state.
+pub async fn claim(
+    sql: &Sql<'_>,
+    id: TaskId,
+    chunks_max: usize,
+    bytes_max: usize,
+) -> Result<StreamHead, Failure> {
+    if reads::without_input(sql, id).await?.status.is_final() {
+        return head(sql, id, chunks_max, bytes_max).await;
+    }
+
+    let upsert_prefix = |epoch: &str| {
+        format!(
+            "INSERT INTO streams (task, epoch, first_seq, last_seq) VALUES (?1, {epoch}, 1, 0)
+             ON CONFLICT (task) DO UPDATE SET epoch = "
+        )
+    };
+
+    match sql.dialect() {
+        Dialect::Sqlite => {
+            let select_epoch = "SELECT value FROM meta WHERE key = 'epoch'";
+            let last_epoch = sql
+                .optional(select_epoch, &[], |row| row.take::<[u8; 8]>())
+                .await?
+                .map_or(0, u64::from_be_bytes);
+            save_epoch(sql, last_epoch + 1).await?;
+            sql.execute(
+                &(upsert_prefix("?2") + "excluded.epoch"),
+                &values![id, last_epoch + 1],
+            )
+            .await?;
+        }
+        // On a conflict, PostgreSQL locks the row before it takes the next epoch from the sequence,
+        // so the later claim gets the higher epoch.
+        Dialect::Postgres => {
+            let next_epoch = "nextval('stream_epochs')";
+            let claim_unless_in_journal = format!(
+                "{}{next_epoch} WHERE streams.journal IS NULL",
+                upsert_prefix(next_epoch)
+            );
+            // A stream that is attached to a journal must be detached before it can be claimed.
+            while sql.execute(&claim_unless_in_journal, &values![id]).await? == 0 {
+                Box::pin(journals::detach(sql, vec![id])).await?;
+            }
+
+            // A concurrent transaction that is ending the task cannot see a new stream row, and so
+            // cannot close it. Wait for that transaction, so that the result includes the task's
+            // end.
+            sql.lock("SELECT 1 FROM tasks WHERE id = ?1 FOR SHARE", &values![id])
+                .await?;
+        }
+    }
+
+    head(sql, id, chunks_max, bytes_max).await
+}
+
+/// Records which node should own a stream. Returns `false` if the epoch is outdated, the stream is
+/// closed, or a node of an older release would ignore the record.
+async fn set_producer_node(
+    sql: &Sql<'_>,
+    task: TaskId,
+    epoch: u64,
+    node: &str,
+) -> Result<bool, Failure> {
+    let has_older_nodes = match sql.dialect() {
+        Dialect::Sqlite => "false".into(),
+        Dialect::Postgres => any_writer_before(FORMAT),
+    };
+    let update = format!(
+        "UPDATE streams SET producer_node = ?3 WHERE task = ?1 AND epoch = ?2 AND NOT closed AND NOT {has_older_nodes}"
+    );
+    Ok(sql.execute(&update, &values![task, epoch, node]).await? > 0)
+}
+
+/// Stores the highest epoch that has been assigned. Only SQLite needs this, because PostgreSQL uses
+/// a sequence.
+pub async fn save_epoch(sql: &Sql<'_>, epoch: u64) -> Result<(), Failure> {
+    let upsert = "INSERT INTO meta (key, value) VALUES ('epoch', ?1) ON CONFLICT (key) DO UPDATE SET value = ?1";
+    sql.execute(upsert, &values![&epoch.to_be_bytes()])
+        .await
+        .map(drop)
+}
+
+/// Returns a stream's current state and its newest chunks. With SQLite, the result lacks the chunks
+/// that are only in the memtable.
+pub async fn head(
+    sql: &Sql<'_>,
+    id: TaskId,
+    chunks_max: usize,
+    bytes_max: usize,
+) -> Result<StreamHead, Failure> {
+    let task = reads::without_input(sql, id).await?;
+    let log = Log::open(sql, id).await?;
+    let epoch = if task.status.is_final() {
+        0
+    } else {
+        log.epoch()
+    };
+
+    let newest = Box::pin(log.newest(sql, chunks_max, bytes_max)).await?;
+    Ok(StreamHead {
+        epoch,
+        task,
+        last_seq: log.last_seq(),
+        newest,
+        first_seq: log.first_seq(),
+        producer_node: log.producer_node(),
+    })
+}
+
+impl SqlStore {
+    /// Returns SQLite's chunks that are durable in the journal, but not yet in their table.
+    fn memtable(&self) -> Option<&Mutex<Memtable>> {
+        match &self.database {
+            Database::Embedded(database) => Some(&*database.memtable),
+            Database::Postgres(_) => None,
+        }
+    }
+}
+
+#[async_trait]
+impl StreamStore for SqlStore {
+    async fn claim_stream(
+        &self,
+        task: TaskId,
+        chunks_max: usize,
+        bytes_max: usize,
+    ) -> StoreResult<StreamHead> {
+        // Avoid a write for unknown or finished tasks.
+        if self.task_without_input(task).await?.status.is_final() {
+            return self.stream_head(task, chunks_max, bytes_max).await;
+        }
+
+        // This write runs after the stream's queued appends, so that the result includes the chunks
+        // of a stream actor that has just crashed.
+        self.write_stream(
+            task,
+            transaction!(|sql| claim(sql, task, chunks_max, bytes_max).await),
+        )
+        .await
+    }
+
+    async fn stream_head(
+        &self,
+        task: TaskId,
+        chunks_max: usize,
+        bytes_max: usize,
+    ) -> StoreResult<StreamHead> {
+        // Read the memtable first, as in `read_chunks`.
+        let memtable_chunks = self
+            .memtable()
+            .and_then(|memtable| memtable.lock().newest(task, chunks_max));
+        let mut stream_head = self
+            .read_shared(transaction!(
+                |sql| head(sql, task, chunks_max, bytes_max).await
+            ))
+            .await?;
+
+        if let Some((last_seq, memtable_chunks)) = memtable_chunks {
+            stream_head.last_seq = stream_head.last_seq.max(last_seq);
+            stream_head.newest =
+                journal::newest(stream_head.newest, memtable_chunks, chunks_max, bytes_max);
+        }
+        Ok(stream_head)
+    }
+
+    async fn set_producer_node(
+        &self,
+        task: TaskId,
+        epoch: u64,
+        node: SmolStr,
+    ) -> StoreResult<bool> {
+        self.write_stream(
+            task,
+            transaction!(|sql| set_producer_node(sql, task, epoch, &node).await),
+        )
+        .await
+    }
+
+    async fn producer_node(&self, task: TaskId) -> StoreResult<Option<SmolStr>> {
+        const QUERY: &str =
+            "SELECT producer_node FROM streams WHERE task = ?1 AND producer_node IS NOT NULL";
+        self.read_shared(transaction!(|sql| sql
+            .optional(QUERY, &values![task], |row| row.take())
+            .await))
+            .await
+    }
+
+    async fn append_chunks(&self, append: Append, done: AppendDone) {
+        let done_with_metrics: AppendDone = Box::new(move |result: StoreResult<()>| {
+            done(result.inspect_err(crate::metrics::count_failure))
+        });
+        let done = AppendReply::to(done_with_metrics);
+        match &self.database {
+            Database::Embedded(database) => database.append(append, done).await,
+            Database::Postgres(database) => database.appends.append(append, done).await,
+        }
+    }
+
+    async fn read_chunks(
+        &self,
+        task: TaskId,
+        after: u64,
+        upto: u64,
+        bytes_max: usize,
+    ) -> StoreResult<Vec<Chunk>> {
+        // Read the memtable before the table. In the other order, a chunk that moves to the table
+        // between the two reads would be missed.
+        let memtable_chunks = self
+            .memtable()
+            .map(|memtable| memtable.lock().read(task, after, upto, bytes_max));
+        let memtable_chunks = memtable_chunks.unwrap_or_default();
+        let last_seq_from_table = match memtable_chunks.first() {
+            Some(first) if first.seq == after + 1 => return Ok(memtable_chunks),
+            Some(first) => first.seq - 1,
+            None => upto,
+        };
+
+        let stored = self
+            .read(transaction!(|sql| read_chunks(
+                sql,
+                task,
+                after,
+                last_seq_from_table,
+                bytes_max
+            )
+            .await))
+            .await?;
+        Ok(journal::joined(stored, &memtable_chunks, bytes_max))
+    }
+
+    async fn seqs_of_keys(
+        &self,
+        task: TaskId,
+        keys: &[SmolStr],
+    ) -> StoreResult<Vec<(SmolStr, u64)>> {
+        if let Database::Postgres(database) = &self.database
+            && database.appends.lacks_keys(task, keys)
+        {
+            return Ok(Vec::new());
+        }
+
+        let mut found: Vec<(SmolStr, u64)> = Vec::new();
+        if let Some(memtable) = self.memtable() {
+            let memtable = memtable.lock();
+            if let Some(tail) = memtable.tail(task) {
+                for key in keys {
+                    if let Some(seq) = tail.seq_of_key(key) {
+                        found.push((key.clone(), seq));
+                    }
+                }
+            }
+        }
+
+        let is_found = |key: &&SmolStr| found.iter().any(|(found_key, _)| found_key == *key);
+        let missing_keys: Vec<SmolStr> =
+            keys.iter().filter(|key| !is_found(key)).cloned().collect();
+        if !missing_keys.is_empty() {
+            found.extend(
+                self.read_shared(transaction!(|sql| stream_output::seqs_of_keys(
+                    sql,
+                    task,
+                    &missing_keys
+                )
+                .await))
+                    .await?,
+            );
+        }
+
+        found.sort_by_key(|(found, _)| keys.iter().position(|key| key == found));
+        Ok(found)
+    }
+
+    async fn purge_streams(&self, ended_before: Timestamp, rows_max: usize) -> StoreResult<usize> {
+        self.write(transaction!(|sql| expiry::purge(
+            sql,
+            ended_before,
+            rows_max
+        )
+        .await))
+            .await
+    }
+}

@@ -1,0 +1,150 @@
+//! Stores stream tickets. A ticket is a temporary credential for reading the event stream of one
+//! task.
+//!
+//! A ticket is a row and not a signed token, because its first use must happen within a minute, and
+//! that use has to be recorded. The column `maker` holds the hash of the credential that created
+//! the ticket, so revoking that credential also invalidates the ticket. A ticket expires an hour
+//! after its task ends, which gives readers time to reconnect for the final event.
+
+use async_trait::async_trait;
+use muster_actors::ports::store::{StoreResult, StreamTicket, StreamTicketStore};
+use muster_protocol::agents::account::{Owner, SecretHash};
+use muster_protocol::base::ids::TaskId;
+use muster_protocol::base::json::Json;
+use muster_protocol::base::time::Timestamp;
+
+use crate::SqlStore;
+use crate::sql::pages::marks;
+use crate::sql::row::broken;
+use crate::sql::{Failure, Row, Sql, transaction, values};
+use crate::tables::owners::{owner_columns, read_owner};
+use crate::tables::row_counts;
+
+const COLUMNS: &str =
+    "hash, task, maker, owner_agent, owner_user, agent, is_used, expires_at, end_user";
+/// The maximum number of expired tickets that are deleted whenever a ticket is created, so that
+/// expired tickets cannot accumulate.
+const EXPIRED_MAX: i64 = 100;
+/// How long a ticket remains valid when it is used after its task has ended. The migrations use the
+/// same value for tickets that were used before the task ended.
+const ENDED_MS: i64 = 3_600_000;
+
+fn read_ticket(row: &mut Row<'_>) -> Result<StreamTicket, Failure> {
+    Ok(StreamTicket {
+        hash: row.take()?,
+        task: row.take()?,
+        maker: row.take()?,
+        owner: read_owner(row)?,
+        agent: row.take()?,
+        is_used: row.take()?,
+        expires_at: row.take()?,
+        end_user: row
+            .take::<Option<Json>>()?
+            .map(|identity| identity.parse())
+            .transpose()
+            .map_err(|_| broken())?,
+    })
+}
+
+/// Adds a ticket, evicting others to keep its owner within `tickets_max`.
+pub async fn create(
+    sql: &Sql<'_>,
+    ticket: &StreamTicket,
+    tickets_max: usize,
+    now: Timestamp,
+) -> Result<(), Failure> {
+    let delete_expired = "DELETE FROM stream_tickets WHERE hash = ANY(ARRAY(
+        SELECT hash FROM stream_tickets WHERE expires_at <= ?1 LIMIT ?2 FOR UPDATE SKIP LOCKED))";
+    sql.execute(delete_expired, &values![now, EXPIRED_MAX])
+        .await?;
+
+    let owner = match ticket.owner {
+        Owner::Agent(agent) => *agent.as_bytes(),
+        Owner::User(user) => *user.as_bytes(),
+    };
+    let ticket_count = row_counts::of(sql, row_counts::STREAM_TICKETS, &owner).await?;
+    let surplus = (ticket_count + 1).saturating_sub(tickets_max);
+    if surplus > 0 {
+        // Used tickets are evicted first. Tickets that are being redeemed right now are skipped.
+        let evict = "DELETE FROM stream_tickets WHERE hash = ANY(ARRAY(
+            SELECT hash FROM stream_tickets WHERE coalesce(owner_agent, owner_user) = ?1
+            ORDER BY is_used DESC, expires_at LIMIT ?2 FOR UPDATE SKIP LOCKED))";
+        sql.execute(evict, &values![owner, surplus]).await?;
+    }
+
+    let (agent, user) = owner_columns(ticket.owner);
+    let values = values![
+        ticket.hash.as_bytes(),
+        ticket.task,
+        ticket.maker.as_bytes(),
+        agent,
+        user,
+        ticket.agent,
+        ticket.is_used,
+        ticket.expires_at,
+        ticket.end_user.as_ref().map(Json::of),
+    ];
+
+    sql.execute(
+        &format!(
+            "INSERT INTO stream_tickets ({COLUMNS}) VALUES ({})",
+            marks(COLUMNS)
+        ),
+        &values,
+    )
+    .await?;
+    Ok(())
+}
+
+/// Marks a ticket as used and extends its lifetime to `until`. If the task has ended, the lifetime
+/// is at most [`ENDED_MS`].
+pub async fn redeem(
+    sql: &Sql<'_>,
+    hash: SecretHash,
+    task: TaskId,
+    now: Timestamp,
+    until: Timestamp,
+) -> Result<StreamTicket, Failure> {
+    let query = format!(
+        "SELECT {COLUMNS} FROM stream_tickets WHERE hash = ?1 AND task = ?2 AND expires_at > ?3 FOR UPDATE"
+    );
+    let ticket = sql
+        .one(&query, &values![hash.as_bytes(), task, now], read_ticket)
+        .await?;
+
+    let update = "UPDATE stream_tickets SET is_used = true, expires_at = least(?1, coalesce(
+            (SELECT ?3::bigint FROM tasks WHERE tasks.id = stream_tickets.task AND ended_at IS NOT NULL), ?1))
+        WHERE hash = ?2";
+    sql.execute(
+        update,
+        &values![until, hash.as_bytes(), now.plus_ms(ENDED_MS)],
+    )
+    .await?;
+    Ok(ticket)
+}
+
+#[async_trait]
+impl StreamTicketStore for SqlStore {
+    async fn create_stream_ticket(
+        &self,
+        ticket: StreamTicket,
+        tickets_max: usize,
+        now: Timestamp,
+    ) -> StoreResult<()> {
+        self.write(transaction!(
+            |sql| create(sql, &ticket, tickets_max, now).await
+        ))
+        .await
+    }
+
+    async fn use_stream_ticket(
+        &self,
+        hash: SecretHash,
+        task: TaskId,
+        now: Timestamp,
+        until: Timestamp,
+    ) -> StoreResult<StreamTicket> {
+        self.write(transaction!(|sql| redeem(sql, hash, task, now, until).await))
+            .await
+    }
+}

@@ -1,0 +1,71 @@
+//! Locks and reads a task's output stream, for the transactions that change the task.
+
+use muster_protocol::base::ids::TaskId;
+use muster_protocol::streams::chunk::Chunk;
+use muster_protocol::streams::fold::Fold;
+use smol_str::SmolStr;
+
+use crate::append::head::Head;
+use crate::logs::journals;
+use crate::logs::reading::{Log, read_chunks};
+use crate::sql::{Failure, Row, Sql, values};
+
+/// Locks a stream and returns its current state, or `None` if it has no row. The stream is first
+/// detached from its journal (a buffer for the new chunks of many streams), because the row is out
+/// of date until then.
+pub async fn lock(sql: &Sql<'_>, task: TaskId) -> Result<Option<Head>, Failure> {
+    let query = "SELECT epoch, last_seq, closed, journal IS NOT NULL FROM streams WHERE task = ?1 FOR NO KEY UPDATE";
+    let read = |row: &mut Row<'_>| {
+        Ok((
+            Head {
+                epoch: row.take()?,
+                last_seq: row.take()?,
+                closed: row.take()?,
+            },
+            row.take()?,
+        ))
+    };
+
+    loop {
+        match sql.optional(query, &values![task], read).await? {
+            Some((_, true)) => Box::pin(journals::detach(sql, vec![task])).await?,
+            found => return Ok(found.map(|(head, _)| head)),
+        }
+    }
+}
+
+/// Calls `visit` for every chunk, with only a few chunks in memory at a time.
+pub async fn each_chunk(
+    sql: &Sql<'_>,
+    task: TaskId,
+    mut visit: impl FnMut(&Chunk),
+) -> Result<(), Failure> {
+    const BYTES_AT_ONCE: usize = 1024 * 1024;
+    let mut after = 0;
+    loop {
+        let chunks = read_chunks(sql, task, after, u64::MAX, BYTES_AT_ONCE).await?;
+        let Some(last) = chunks.last() else {
+            return Ok(());
+        };
+        after = last.seq;
+        for chunk in &chunks {
+            visit(chunk);
+        }
+    }
+}
+
+/// Combines all of a stream's chunks into complete parts.
+pub async fn fold(sql: &Sql<'_>, task: TaskId) -> Result<Fold, Failure> {
+    let mut fold = Fold::default();
+    each_chunk(sql, task, |chunk| fold.add(chunk)).await?;
+    Ok(fold)
+}
+
+/// Returns the sequence numbers of the chunks that have these idempotency keys.
+pub async fn seqs_of_keys(
+    sql: &Sql<'_>,
+    task: TaskId,
+    keys: &[SmolStr],
+) -> Result<Vec<(SmolStr, u64)>, Failure> {
+    Log::open(sql, task).await?.seqs_of_keys(sql, keys).await
+}
