@@ -1,8 +1,9 @@
-//! `muster bench`: streams chunks from providers to readers over real sockets, and reports
+//! `muster bench`: streams chunks from provider agents to readers over real sockets, and reports
 //! throughput and latency.
 //!
-//! Each stream has one chunk in flight, so the load slows down with the node and cannot pile up.
-//! `MUSTER_URL` is ignored: only an explicit `--url` puts load on an existing node.
+//! Each stream has only one chunk in flight, so a slow node receives less load and no backlog
+//! builds up. `MUSTER_URL` is ignored, so that only an explicit `--url` puts load on an existing
+//! node.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -28,7 +29,8 @@ use super::common::output::{Column, text};
 use super::{RunError, Server, asked_to_stop, print};
 use crate::config::Config;
 
-/// Chunks per second and stream on an existing node: half of the default limit.
+/// The default number of chunks per second on each stream when `--url` is given. This is half of a
+/// node's default rate limit.
 const REMOTE_RATE: u32 = 100;
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -77,19 +79,30 @@ pub(super) struct BenchArguments {
 struct Bench {
     arguments: BenchArguments,
     environment: Environment,
-    /// Names this run's folder, user and agents.
+    /// The unique name of this run, which is used for its folder, user and agents.
     name: String,
     stop: CancellationToken,
 }
 
+/// The stream of one task, with the sockets that write and read it.
 struct Stream {
     task: String,
     provider: Join,
     reader: Join,
 }
 
-/// The PUT requests that retire what a run has created, oldest first.
-type Cleanup = Vec<(HttpClient, String, Value)>;
+/// A PUT request that completes a task or deactivates an agent after the run.
+struct CleanupRequest {
+    client: HttpClient,
+    path: String,
+    body: Value,
+}
+
+/// The latencies of one chunk, measured from the time at which the chunk was sent.
+struct ChunkLatency {
+    acknowledged_us: u64,
+    delivered_us: u64,
+}
 
 pub(super) async fn run(arguments: BenchArguments) -> Result<(), RunError> {
     let environment = system_clock::environment();
@@ -109,6 +122,7 @@ pub(super) async fn run(arguments: BenchArguments) -> Result<(), RunError> {
         asked_to_stop().await;
         stop.cancel();
     });
+
     let BenchArguments {
         url,
         token,
@@ -178,12 +192,14 @@ impl Bench {
 
     async fn on_node(&self, operator: &HttpClient) -> Result<Vec<Value>, RunError> {
         let user = post(operator, "/admin/users", json!({ "name": self.name })).await?;
-        let tokens = format!("/admin/users/{}/tokens", text(&user["id"]));
-        let issued = post(operator, &tokens, json!({})).await?;
-        let owner = operator.with_token(&text(&issued["token"]));
-        let mut cleanup = Cleanup::new();
 
-        // The providers stay connected until the cleanup has completed their tasks.
+        let tokens_path = format!("/admin/users/{}/tokens", text(&user["id"]));
+        let issued = post(operator, &tokens_path, json!({})).await?;
+        let owner = operator.with_token(&text(&issued["token"]));
+        let mut cleanup = Vec::new();
+
+        // The streams are declared here so that the providers stay connected until the cleanup has
+        // completed their tasks.
         let mut streams = Vec::new();
         let rows = match Box::pin(self.open_streams(operator, &owner, &mut cleanup)).await {
             Ok(opened) => {
@@ -193,18 +209,21 @@ impl Bench {
             Err(error) => Err(error),
         };
 
-        let cleaned = async {
-            for (client, path, body) in cleanup.iter().rev() {
-                client.send(Method::PUT, path, Some(body)).await?;
+        let clean_up = async {
+            for request in cleanup.iter().rev() {
+                request
+                    .client
+                    .send(Method::PUT, &request.path, Some(&request.body))
+                    .await?;
             }
-            let token = format!(
-                "/api/v1{tokens}/{}?derived=true",
+            let token_path = format!(
+                "/api/v1{tokens_path}/{}?derived=true",
                 text(&issued["credential"]["id"])
             );
-            operator.send(Method::DELETE, &token, None).await
+            operator.send(Method::DELETE, &token_path, None).await
         };
 
-        if let Err(error) = cleaned.await {
+        if let Err(error) = clean_up.await {
             output::note(&format!(
                 "The benchmark could not clean up after itself ({error}). Run `muster agents {}` to \
                  list the agents that were left behind.",
@@ -221,7 +240,7 @@ impl Bench {
         operator: &HttpClient,
         owner: &HttpClient,
         number: u32,
-        cleanup: &mut Cleanup,
+        cleanup: &mut Vec<CleanupRequest>,
     ) -> Result<(String, HttpClient), RunError> {
         let name = format!("{}-{number}", self.name);
         let agent = json!({
@@ -234,11 +253,11 @@ impl Bench {
 
         let registered = post(owner, "/agents", json!({ "agent": agent })).await?;
         let id = text(&registered["agent"]["id"]);
-        cleanup.push((
-            operator.clone(),
-            format!("/api/v1/admin/agents/{id}/status"),
-            json!({ "status": "inactive" }),
-        ));
+        cleanup.push(CleanupRequest {
+            client: operator.clone(),
+            path: format!("/api/v1/admin/agents/{id}/status"),
+            body: json!({ "status": "inactive" }),
+        });
         Ok((id, owner.with_token(&text(&registered["api_key"]))))
     }
 
@@ -246,22 +265,27 @@ impl Bench {
         &self,
         operator: &HttpClient,
         owner: &HttpClient,
-        cleanup: &mut Cleanup,
+        cleanup: &mut Vec<CleanupRequest>,
     ) -> Result<Vec<Stream>, RunError> {
         let (_, client) = self.register(operator, owner, 0, cleanup).await?;
         let mut streams = Vec::new();
-        for number in (1..=self.arguments.streams).take_while(|_| !self.stop.is_cancelled()) {
+        for number in 1..=self.arguments.streams {
+            if self.stop.is_cancelled() {
+                break;
+            }
+
             let (id, agent) = self.register(operator, owner, number, cleanup).await?;
             let request = json!({ "provider_agent_id": id, "capability": self.name, "input": {} });
             let task = text(&post(&client, "/tasks", request).await?["id"]);
-            cleanup.push((
-                agent.clone(),
-                format!("/api/v1/tasks/{task}/complete"),
-                json!({ "output": "done" }),
-            ));
+            cleanup.push(CleanupRequest {
+                client: agent.clone(),
+                path: format!("/api/v1/tasks/{task}/complete"),
+                body: json!({ "output": "done" }),
+            });
 
             let provider = Join::open(&agent, "/socket/agent", &format!("agent:{id}")).await?;
-            // Reads with the provider's key, because joins are rate-limited per agent.
+            // The reader uses the provider's key and not the shared client's, because subscriptions
+            // are rate-limited per agent.
             let reader =
                 Join::open(&agent, "/socket/agent", &format!("task_stream:{task}")).await?;
             streams.push(Stream {
@@ -277,11 +301,13 @@ impl Bench {
     async fn measure(&self, streams: &mut [Stream]) -> Result<Vec<Value>, RunError> {
         let started_us = self.environment.monotonic_us();
         let end_us = started_us + self.arguments.seconds * 1_000_000;
-        let share = |index: u32| (self.arguments.chunks + index) / self.arguments.streams;
+        // Adding the index spreads the remainder of the division over the streams.
+        let chunks_for_stream =
+            |index: u32| (self.arguments.chunks + index) / self.arguments.streams;
         let runs = streams
             .iter_mut()
             .zip(0..)
-            .map(|(stream, index)| self.drive(stream, share(index), end_us));
+            .map(|(stream, index)| self.drive(stream, chunks_for_stream(index), end_us));
         let samples = join_all(runs)
             .await
             .into_iter()
@@ -291,20 +317,25 @@ impl Bench {
             })?;
 
         let elapsed_us = self.environment.monotonic_us() - started_us;
-        let (acknowledged, delivered) = samples.into_iter().flatten().unzip();
+        let (acknowledged, delivered) = samples
+            .into_iter()
+            .flatten()
+            .map(|latency| (latency.acknowledged_us, latency.delivered_us))
+            .unzip();
         Ok(vec![
             summary("acknowledged", acknowledged, elapsed_us),
             summary("delivered", delivered, elapsed_us),
         ])
     }
 
-    /// Returns each chunk's microseconds until its acknowledgement and until its delivery.
+    /// Sends chunks one at a time until `chunks` have been sent or `end_us` has passed. Returns the
+    /// latencies of each chunk.
     async fn drive(
         &self,
         stream: &mut Stream,
         chunks: u32,
         end_us: u64,
-    ) -> Result<Vec<(u64, u64)>, RunError> {
+    ) -> Result<Vec<ChunkLatency>, RunError> {
         let Stream {
             task,
             provider,
@@ -312,17 +343,17 @@ impl Bench {
         } = stream;
         let chunk =
             json!({ "task_id": task, "content": "x".repeat(self.arguments.bytes as usize) });
-        let rate = self
-            .arguments
-            .rate
-            .or(self.arguments.url.is_some().then_some(REMOTE_RATE));
-        let mut pace = rate.map(|rate| tokio::time::interval(Duration::from_secs(1) / rate));
+
+        let is_remote = self.arguments.url.is_some();
+        let default_rate = is_remote.then_some(REMOTE_RATE);
+        let rate = self.arguments.rate.or(default_rate);
+        let mut ticker = rate.map(|rate| tokio::time::interval(Duration::from_secs(1) / rate));
         let mut samples = Vec::new();
 
         for seq in 1..=chunks {
-            if let Some(pace) = &mut pace {
-                pace.set_missed_tick_behavior(MissedTickBehavior::Skip);
-                pace.tick().await;
+            if let Some(ticker) = &mut ticker {
+                ticker.set_missed_tick_behavior(MissedTickBehavior::Skip);
+                ticker.tick().await;
             }
 
             let sent_us = self.environment.monotonic_us();
@@ -340,7 +371,9 @@ impl Bench {
 
             let delivered = async {
                 match tokio::time::timeout(DELIVERY_TIMEOUT, reader.wait_for(STREAM_CHUNK)).await {
-                    Ok(Ok(read)) if read["seq"] == seq && read["content"] == chunk["content"] => {
+                    Ok(Ok(received))
+                        if received["seq"] == seq && received["content"] == chunk["content"] =>
+                    {
                         Ok(elapsed_us())
                     }
                     _ => Err(RunError::from(format!(
@@ -349,7 +382,12 @@ impl Bench {
                     ))),
                 }
             };
-            samples.push(tokio::try_join!(acknowledged, delivered)?);
+
+            let (acknowledged_us, delivered_us) = tokio::try_join!(acknowledged, delivered)?;
+            samples.push(ChunkLatency {
+                acknowledged_us,
+                delivered_us,
+            });
         }
 
         Ok(samples)

@@ -1,4 +1,17 @@
-//! The command line.
+//! The `muster` command line. This file declares the top-level commands and dispatches them. It
+//! also has the arguments and helpers that many commands share.
+//!
+//! # Layout
+//!
+//! * `server`: commands that run and maintain a node, such as `serve`, `doctor` and `backup`.
+//! * `project`: commands for a developer's project: `dev`, `init`, `watch` and `connect`.
+//! * `tasks`: commands that submit and manage tasks, rules and schedules, and report their usage.
+//! * `fleet`: commands for agents, discovery, messages, money and price agreements.
+//! * `admin`: `top`, the list commands, and commands that manage users, apps and single resources.
+//! * `demo`: `muster demo`, which runs a scripted scenario on a temporary node.
+//! * `bench`: `muster bench`, which measures streaming throughput and latency.
+//! * `common`: input parsing, output formatting, error advice and the client for an agent key.
+//! * `help`: groups the commands in the output of `muster --help`.
 
 pub(crate) mod admin;
 mod bench;
@@ -158,9 +171,9 @@ enum Command {
     },
 }
 
-/// Where the configuration comes from.
+/// The flags that select a configuration file and override its settings.
 #[derive(Args, Default)]
-struct Serve {
+pub(crate) struct Serve {
     /// The configuration file, in TOML format.
     #[arg(long, env = "MUSTER_CONFIG")]
     config: Option<PathBuf>,
@@ -206,7 +219,8 @@ impl Serve {
             flags.push(("cluster.transport".into(), json!(transport).to_string()));
         }
 
-        // A variable may name it, from a file that keeps quotes and line ends.
+        // The path may come from `MUSTER_CONFIG`, and some env file loaders leave quotes and line
+        // endings in a value.
         let file = self.config.map(|path| {
             path.to_str()
                 .and_then(config::given)
@@ -221,7 +235,7 @@ impl Serve {
     }
 }
 
-/// Which server, and as whom.
+/// The flags that say which node to call and how to authenticate.
 #[derive(Args)]
 pub(crate) struct Server {
     /// The URL of the node. Default: the listen address in MUSTER_HTTP_LISTEN or in the MUSTER_CONFIG file, or else
@@ -262,17 +276,22 @@ enum ClusterCommand {
 }
 
 impl Server {
-    /// Waits for the server, because commands are often pasted together with the one that starts it.
+    /// Returns a client that waits for the node to come up, because users often paste a command
+    /// together with the command that starts the node.
     fn client(&self) -> Result<HttpClient, RunError> {
         Ok(self.at_once()?.waiting())
     }
 
+    /// Returns a client that fails immediately if the node is not reachable.
     fn at_once(&self) -> Result<HttpClient, RunError> {
         let token = self.token.as_deref().and_then(config::given);
-        // The token of `muster dev` goes only to its own node.
+        // The token that `muster dev` saved must never be sent to another node.
         if let Some((url, dev_token)) = project::dev::local_node()
             && token.is_none()
-            && self.url.as_ref().is_none_or(|given| *given == url)
+            && self
+                .url
+                .as_ref()
+                .is_none_or(|requested_url| *requested_url == url)
         {
             return Ok(HttpClient::new(
                 &url,
@@ -298,22 +317,24 @@ impl Server {
     }
 }
 
-/// A token without the quotes, blanks or `Bearer` that were pasted with it.
+/// Strips any quotes, whitespace or `Bearer` prefix that the user pasted along with a token.
 fn bare_token(pasted: String) -> Option<String> {
     Secret::presented(&pasted).map(|token| token.reveal().to_owned())
 }
 
-/// The certificates to trust at `url`: those in `file`, or else the machine's, which take a while to read.
-fn roots(url: &str, file: Option<&Path>) -> Result<RootCertStore, RunError> {
-    let Some(file) = file else {
+/// Returns the root certificates to trust for `url`: the certificates in `ca_file`, or else the
+/// system's. The system's certificates are slow to load, so they are skipped for plain HTTP.
+fn roots(url: &str, ca_file: Option<&Path>) -> Result<RootCertStore, RunError> {
+    let Some(ca_file) = ca_file else {
         return Ok(if url.starts_with("http://") {
             RootCertStore::empty()
         } else {
             tls::system_roots()
         });
     };
+
     let mut roots = RootCertStore::empty();
-    roots.add_parsable_certificates(tls::certificates(file)?);
+    roots.add_parsable_certificates(tls::certificates(ca_file)?);
     Ok(roots)
 }
 
@@ -321,6 +342,7 @@ fn roots(url: &str, file: Option<&Path>) -> Result<RootCertStore, RunError> {
 pub fn main() -> ExitCode {
     let matches = help::grouped(Cli::command()).get_matches();
     let cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
+
     let runtime = match tokio::runtime::Builder::new_multi_thread()
         .enable_all()
         .build()
@@ -328,6 +350,7 @@ pub fn main() -> ExitCode {
         Ok(runtime) => runtime,
         Err(error) => return fail(&error.into()),
     };
+
     match runtime.block_on(execute(cli.command)) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => fail(&error),
@@ -350,13 +373,10 @@ async fn execute(command: Command) -> Result<(), RunError> {
         Command::Serve(arguments) => Box::pin(server::serve::run(arguments.load()?)).await,
         Command::Dev(arguments) => Box::pin(project::dev::run(arguments)).await,
         Command::Init(server) => {
-            print(
-                &Box::pin(project::init::set_up(
-                    &server.client()?,
-                    project::init::Keep::OwnKeys,
-                ))
-                .await?,
-            );
+            let client = server.client()?;
+            let report =
+                Box::pin(project::init::set_up(&client, project::init::Keep::OwnKeys)).await?;
+            print(&report);
             Ok(())
         }
         Command::Run(arguments) => Box::pin(tasks::run::run(arguments)).await,
@@ -381,7 +401,7 @@ async fn execute(command: Command) -> Result<(), RunError> {
             Ok(())
         }
         Command::Completions { shell } => {
-            // Buffered because the generator panics on a closed pipe.
+            // The script is buffered, because the generator panics if it writes to a closed pipe.
             let mut script = Vec::new();
             clap_complete::generate(shell, &mut Cli::command(), "muster", &mut script);
             print(&String::from_utf8_lossy(&script));
@@ -422,10 +442,8 @@ async fn execute(command: Command) -> Result<(), RunError> {
             Ok(())
         }
         Command::Cluster(ClusterCommand::Cert(arguments)) => {
-            print(&certificates::make(
-                &arguments,
-                system_clock::environment().now(),
-            )?);
+            let now = system_clock::environment().now();
+            print(&certificates::make(&arguments, now)?);
             Ok(())
         }
         Command::Cluster(ClusterCommand::Status { server }) => {
@@ -434,13 +452,15 @@ async fn execute(command: Command) -> Result<(), RunError> {
     }
 }
 
-/// Prints the answer of a command, if there is something to say. It escapes control characters in users' text.
+/// Prints a command's result unless it is empty. Control characters are escaped, because the result
+/// may contain text from users.
 fn print(text: &str) {
     if text.is_empty() {
         return;
     }
+
     // The reader may have closed the pipe (`muster config | head`).
-    let _gone = writeln!(
+    let _ = writeln!(
         std::io::stdout(),
         "{}",
         common::output::printable(text.trim_end())
@@ -471,7 +491,7 @@ pub(crate) async fn asked_to_stop() {
         Err(error) => {
             tracing::warn!(%error, "cannot install a handler for SIGTERM. To shut this process down gracefully, use Ctrl-C \
                  (SIGINT)");
-            let _interrupted = interrupted.await;
+            let _ = interrupted.await;
         }
     }
 }
@@ -484,6 +504,7 @@ fn write_documents(root: &Path) -> Result<(), RunError> {
     Ok(())
 }
 
+/// Sends one request to the node, and prints the response as JSON.
 async fn show(
     server: &Server,
     method: Method,
@@ -504,20 +525,21 @@ async fn show_from(
     Ok(())
 }
 
-/// Prints a whole list, following its cursors.
+/// Fetches every page of a list, and prints the rows as JSON.
 async fn show_all(server: &Server, path: &str) -> Result<(), RunError> {
     let listing = admin::lists::fetch_from(&server.client()?, path, "", usize::MAX).await?;
     print(&serde_json::to_string_pretty(&listing.rows)?);
     Ok(())
 }
 
-/// An id as one segment of a path. A `#` or `?` in it would otherwise cut the path short, to that of another record.
+/// Percent-encodes an id for use as one segment of a URL path. An unescaped `#` or `?` would cut
+/// the path short, and the request could then affect another record.
 fn segment(id: &str) -> String {
     const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_');
     utf8_percent_encode(id.trim(), ESCAPED).to_string()
 }
 
-/// Items of a list, without the blanks between them.
+/// Trims each item of a list, and drops the empty items.
 fn items(list: &[String]) -> Vec<&str> {
     list.iter()
         .map(|item| item.trim())
@@ -525,14 +547,21 @@ fn items(list: &[String]) -> Vec<&str> {
         .collect()
 }
 
-/// What a flag restricts a key to; `None` without the flag. An unset shell variable must not lift the restriction.
+/// Returns the values to which a flag restricts a key, or `None` if the flag was omitted.
+///
+/// An empty flag is an error. Otherwise an unset shell variable would silently create an
+/// unrestricted key.
 fn restriction<'a>(flag: &str, list: &'a [String]) -> Result<Option<Vec<&'a str>>, RunError> {
-    match items(list) {
-        _ if list.is_empty() => Ok(None),
-        items if items.is_empty() => Err(format!(
+    if list.is_empty() {
+        return Ok(None);
+    }
+
+    let allowed_values = items(list);
+    if allowed_values.is_empty() {
+        return Err(format!(
             "{flag} is empty. Pass at least one value, or omit the flag to allow all values."
         )
-        .into()),
-        items => Ok(Some(items)),
+        .into());
     }
+    Ok(Some(allowed_values))
 }

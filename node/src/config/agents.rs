@@ -18,9 +18,9 @@ pub struct AgentsConfig {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum WhoHosts {
-    /// Agents of a user.
+    /// Only agents that belong to a user.
     #[default]
     Owned,
-    /// Agents without an owner, too.
+    /// All agents, including those without an owner.
     Everybody,
 }

@@ -1,4 +1,4 @@
-//! Checks a configuration's values beyond what their types do.
+//! Validates the ranges and combinations of settings, which their types alone cannot express.
 
 use muster_platform::error::ConfigError;
 use muster_protocol::money::negotiation;
@@ -13,14 +13,14 @@ const PLACES_MAX: usize = tokio::sync::Semaphore::MAX_PERMITS;
 /// 100%, in basis points.
 const FEE_BPS_MAX: u16 = 10_000;
 
-/// Shortest time limit that makes sense: below it a client on a slow line never gets in.
+/// The minimum for timeouts. With a lower value, a client on a slow network could never connect.
 const TIMEOUT_MS_MIN: u64 = 100;
 
-/// Connections to PostgreSQL without which a node cannot work: one for each appender, and one for
-/// everything else.
+/// The minimum number of PostgreSQL connections: one for each background writer of stream chunks,
+/// and one for everything else.
 const STORE_CONNECTIONS_MIN: usize = muster_store::postgres::appends::APPENDERS + 1;
 
-/// Whether a path can be appended to a URL.
+/// Returns whether `text` is an HTTP URL to which a path can be appended.
 fn is_base_url(text: &str) -> bool {
     let is_http =
         |uri: http::Uri| matches!(uri.scheme_str(), Some("http" | "https")) && uri.host().is_some();
@@ -28,38 +28,39 @@ fn is_base_url(text: &str) -> bool {
 }
 
 impl Config {
-    /// Checks what the types do not.
+    /// Validates the configuration.
     ///
     /// # Errors
-    /// The first value that cannot be used, by its name.
+    /// Fails at the first invalid value, with an error that names the setting.
     pub fn check(&self) -> Result<(), ConfigError> {
-        let named = |name: &str, problem: String| ConfigError(format!("{name}: {problem}"));
+        let invalid = |name: &str, problem: String| ConfigError(format!("{name}: {problem}"));
         self.origin_policy()?;
         self.protocol.table()?;
         self.check_negotiation()?;
         self.cluster.check()?;
         if self.drills.next_release && !self.drills.enabled {
-            return Err(named(
+            return Err(invalid(
                 "drills.next_release",
                 "requires `drills.enabled = true`".into(),
             ));
         }
 
-        log_filter::filter(&self.log.level).map_err(|problem| named("log.level", problem))?;
+        log_filter::filter(&self.log.level).map_err(|problem| invalid("log.level", problem))?;
         Networks::parse(&self.http.trusted_proxies)
-            .map_err(|error| named("http.trusted_proxies", error))?;
+            .map_err(|error| invalid("http.trusted_proxies", error))?;
         Networks::parse(&self.limits.ip_limit_exempt)
-            .map_err(|error| named("limits.ip_limit_exempt", error))?;
+            .map_err(|error| invalid("limits.ip_limit_exempt", error))?;
         Networks::parse(&self.webhooks.allow_private)
-            .map_err(|error| named("webhooks.allow_private", error))?;
+            .map_err(|error| invalid("webhooks.allow_private", error))?;
         self.check_files()?;
+
         if self
             .http
             .public_url
             .as_deref()
             .is_some_and(|url| !is_base_url(url))
         {
-            return Err(named(
+            return Err(invalid(
                 "http.public_url",
                 "must be a URL such as https://muster.example, without a query string".into(),
             ));
@@ -71,32 +72,32 @@ impl Config {
             .as_deref()
             .is_some_and(|url| !is_base_url(url))
         {
-            return Err(named(
+            return Err(invalid(
                 "files.endpoint",
                 "must be a URL such as https://s3.example, without a query string".into(),
             ));
         }
 
-        let is_name = |name: &str| {
+        let is_bucket_name = |name: &str| {
             !name.is_empty()
                 && name
                     .bytes()
                     .all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte))
         };
-        if !self
-            .files
-            .bucket
-            .as_deref()
-            .map_or(self.files.endpoint.is_none(), is_name)
-        {
-            return Err(named(
+        let is_bucket_valid = match &self.files.bucket {
+            Some(bucket) => is_bucket_name(bucket),
+            // An endpoint is useless without a bucket.
+            None => self.files.endpoint.is_none(),
+        };
+        if !is_bucket_valid {
+            return Err(invalid(
                 "files.bucket",
                 "must be set to the name of a bucket, such as `muster-files`, without a URL or a path".into(),
             ));
         }
 
         if self.http.tls_certificate.is_some() != self.http.tls_key.is_some() {
-            return Err(named(
+            return Err(invalid(
                 "http.tls_certificate",
                 "must be set together with `http.tls_key`. Set both, or remove both.".into(),
             ));
@@ -147,7 +148,7 @@ impl Config {
 
         for (name, rate) in rates {
             if rate.tokens == 0 || rate.period_ms == 0 || rate.burst == 0 {
-                return Err(named(
+                return Err(invalid(
                     name,
                     "the fields `tokens`, `period_ms` and `burst` must each be at least 1, because a \
                      rate limit of zero would reject every request"
@@ -162,7 +163,7 @@ impl Config {
     }
 
     fn check_least(&self) -> Result<(), ConfigError> {
-        let at_least = [
+        let minimums = [
             ("limits.connections_max", self.limits.connections_max, 1),
             ("limits.http_headers_max", self.limits.http_headers_max, 8),
             (
@@ -316,10 +317,10 @@ impl Config {
             ),
         ];
 
-        for (name, value, least) in at_least {
-            if value < least {
+        for (name, value, minimum) in minimums {
+            if value < minimum {
                 return Err(ConfigError(format!(
-                    "{name}: must be at least {least}, not {value}"
+                    "{name}: must be at least {minimum}, not {value}"
                 )));
             }
         }
@@ -329,11 +330,12 @@ impl Config {
 
     /// Rejects empty file names, which would silently turn a feature off.
     fn check_files(&self) -> Result<(), ConfigError> {
-        let tls_ca = self
-            .store
-            .tls_ca
-            .as_ref()
-            .filter(|_| self.store.url.is_some());
+        // The embedded store ignores `store.tls_ca`.
+        let tls_ca = if self.store.url.is_some() {
+            self.store.tls_ca.as_ref()
+        } else {
+            None
+        };
         let files = [
             ("http.tls_certificate", self.http.tls_certificate.as_ref()),
             ("http.tls_key", self.http.tls_key.as_ref()),
@@ -358,7 +360,8 @@ impl Config {
             ..
         } = self.negotiation;
 
-        // All offers of a negotiation are read and written together.
+        // The number of rounds is capped, because all offers of a negotiation are read and written
+        // together.
         if !(2..=100).contains(&rounds_max) {
             return Err(ConfigError(format!(
                 "negotiation.rounds_max: must be from 2 to 100, not {rounds_max}"
@@ -433,7 +436,7 @@ impl Config {
     }
 
     fn check_most(&self) -> Result<(), ConfigError> {
-        let places = [
+        let concurrency_limits = [
             ("limits.connections_max", self.limits.connections_max),
             (
                 "limits.http_large_bodies_max",
@@ -458,7 +461,7 @@ impl Config {
             ),
         ];
 
-        for (name, value) in places {
+        for (name, value) in concurrency_limits {
             if value > PLACES_MAX {
                 return Err(ConfigError(format!(
                     "{name}: must be at most {PLACES_MAX}, not {value}"
@@ -488,10 +491,10 @@ impl Config {
         Ok(())
     }
 
-    /// Which origins may connect.
+    /// Returns the policy that decides which browser origins may connect.
     ///
     /// # Errors
-    /// A pattern is malformed.
+    /// Fails if a pattern in `http.origins` is malformed.
     pub fn origin_policy(&self) -> Result<OriginPolicy, ConfigError> {
         if self.http.origins.is_empty() {
             return Ok(OriginPolicy::Any);

@@ -1,10 +1,10 @@
-//! Finds a configuration that lets strangers use the node.
+//! Detects a configuration in which anyone on the network can register an agent.
 
 use std::net::SocketAddr;
 
 use super::Config;
 
-/// What is wrong, and how to close it.
+/// The warning about open registration, followed by advice on how to turn it off.
 pub const OPEN_REGISTRATION: [&str; 2] = [
     "Anybody who can reach this node can register an agent and send tasks to your agents.",
     "Set accounts.open_registration = false to prevent this.",

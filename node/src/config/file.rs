@@ -4,7 +4,7 @@ use std::path::Path;
 
 use muster_platform::error::ConfigError;
 
-/// Reads a file.
+/// Reads the file, and returns its text with Unix line endings.
 pub fn read(path: &Path) -> Result<String, ConfigError> {
     let name = path.display();
     let bytes =
@@ -12,14 +12,15 @@ pub fn read(path: &Path) -> Result<String, ConfigError> {
     decode(&bytes).map_err(|problem| ConfigError(format!("{name}: {problem}")))
 }
 
-/// Decodes UTF-8, or UTF-16 as Windows' editors save it. Drops the byte-order mark, and accepts any
-/// line ending.
+/// Decodes UTF-8, or the UTF-16 that Windows editors save. The byte order mark is dropped, and line
+/// endings are normalized.
 fn decode(bytes: &[u8]) -> Result<String, String> {
     let text = match bytes {
         [0xef, 0xbb, 0xbf, rest @ ..] => utf8(rest)?,
-        // The first character is one of ASCII in any such file.
         [0xff, 0xfe, rest @ ..] => utf16(rest, u16::from_le_bytes)?,
         [0xfe, 0xff, rest @ ..] => utf16(rest, u16::from_be_bytes)?,
+        // A configuration file starts with an ASCII character, so a zero byte reveals UTF-16
+        // without a byte order mark.
         [first, 0, ..] if *first != 0 => utf16(bytes, u16::from_le_bytes)?,
         [0, second, ..] if *second != 0 => utf16(bytes, u16::from_be_bytes)?,
         _ => utf8(bytes)?,
@@ -37,9 +38,9 @@ fn utf8(bytes: &[u8]) -> Result<String, String> {
         })
 }
 
-fn utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Result<String, String> {
+fn utf16(bytes: &[u8], decode_unit: fn([u8; 2]) -> u16) -> Result<String, String> {
     let (pairs, rest) = bytes.as_chunks::<2>();
-    let units: Vec<u16> = pairs.iter().map(|pair| unit(*pair)).collect();
+    let units: Vec<u16> = pairs.iter().map(|pair| decode_unit(*pair)).collect();
     match String::from_utf16(&units) {
         Ok(text) if rest.is_empty() => Ok(text),
         _ => Err("the file is neither UTF-8 nor UTF-16; save the file as UTF-8".into()),

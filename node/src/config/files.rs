@@ -1,4 +1,4 @@
-//! Where the bytes of files are kept.
+//! Settings for saving the contents of files in an S3-compatible bucket.
 
 use serde::{Deserialize, Serialize};
 

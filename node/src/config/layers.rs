@@ -9,25 +9,25 @@ use toml::{Table, Value};
 use super::retention::PERIODS;
 use super::{Config, StoreUrl, file, value};
 
-/// Where configuration comes from.
+/// The inputs from which a configuration is built. Each one overrides the previous one.
 #[derive(Clone, Debug, Default)]
 pub struct Sources {
     pub file: Option<std::path::PathBuf>,
     pub environment: Vec<(String, String)>,
-    /// `name=value`, from flags.
+    /// The setting names and values from command line flags.
     pub flags: Vec<(String, String)>,
 }
 
-/// Prefix of variables that are ours.
+/// The prefix of Muster's environment variables.
 pub(super) const PREFIX: &str = "MUSTER_";
-/// Variables that are ours but not configuration.
+/// Variables that Muster reads, but that are not settings.
 const OTHER_VARIABLES: [&str; 4] = [
     "MUSTER_ADMIN_TOKEN",
     "MUSTER_CLUSTER_SECRET",
     "MUSTER_CONFIG",
     "MUSTER_URL",
 ];
-/// Variables of clients, scripts and balancers, which often share a shell with a node.
+/// Variables for clients, scripts and load balancers, which often share an environment with a node.
 const OF_CLIENTS: [&str; 14] = [
     "MUSTER_AGENT_ID",
     "MUSTER_API_KEY",
@@ -44,10 +44,10 @@ const OF_CLIENTS: [&str; 14] = [
     "MUSTER_TOKEN",
     "MUSTER_WORKER_NAME",
 ];
-/// An unknown variable this close to a setting is taken for a typo.
+/// An unknown variable within this edit distance of a setting's variable is treated as a typo.
 const TYPOS_MAX: usize = 2;
-/// An empty variable for these is an error. Treating a lost secret as unset would open another
-/// store or turn off TLS.
+/// Variables that are applied even if they are empty, so that validation can reject them. If a
+/// missing secret were treated as unset, the node would open another store or turn off TLS.
 const NEVER_DROPPED: [&str; 6] = [
     "MUSTER_STORE_URL",
     "MUSTER_STORE_SCHEMA",
@@ -60,13 +60,13 @@ const NEVER_DROPPED: [&str; 6] = [
 /// Reads and checks the configuration.
 ///
 /// # Errors
-/// A source cannot be read, or names something unknown, or gives a value that cannot be used.
+/// Fails if a source cannot be read, names an unknown setting, or has an invalid value.
 pub fn load(sources: &Sources) -> Result<Config, ConfigError> {
     let config = read(sources)?;
     config.check().map(|()| config)
 }
 
-/// Like [`load`], without checking whether a node could run with the result.
+/// Works like [`load`], but does not validate the result.
 pub(super) fn read(sources: &Sources) -> Result<Config, ConfigError> {
     let file = match &sources.file {
         Some(path) => Some((path.display().to_string(), file::read(path)?)),
@@ -78,8 +78,8 @@ pub(super) fn read(sources: &Sources) -> Result<Config, ConfigError> {
     merge(file, &sources.environment, &sources.flags)
 }
 
-/// Merges the layers of a configuration whose file has already been read. `file` is its name and
-/// its text.
+/// Merges and validates a configuration whose file has already been read. `file` contains the
+/// file's name and text.
 pub fn combine(
     file: Option<(&str, &str)>,
     environment: &[(String, String)],
@@ -96,22 +96,23 @@ fn merge(
 ) -> Result<Config, ConfigError> {
     let mut table: Table = match file {
         Some((name, text)) => {
-            let broken = |error| ConfigError(format!("{name}: {}", place_of(&error, text)));
-            // Text pasted from a web page may have non-breaking spaces, which look like any other.
-            let again = |error| {
+            let syntax_error = |error| ConfigError(format!("{name}: {}", place_of(&error, text)));
+            // Text that was pasted from a web page may contain non-breaking spaces, which look like
+            // ordinary spaces but are not valid TOML.
+            let retry_with_plain_spaces = |error| {
                 text.replace('\u{a0}', " ")
                     .parse::<Table>()
-                    .map_err(|_| broken(error))
+                    .map_err(|_| syntax_error(error))
             };
-            text.parse::<Table>().or_else(again)?
+            text.parse::<Table>().or_else(retry_with_plain_spaces)?
         }
         None => Table::new(),
     };
 
     let known = known_settings()?;
     for Setting { path, sample } in known.values() {
-        if let Some(given) = given(&mut table, path) {
-            *given = value::from_file(path, sample, given.clone());
+        if let Some(file_value) = given(&mut table, path) {
+            *file_value = value::from_file(path, sample, file_value.clone());
         }
     }
 
@@ -122,21 +123,25 @@ fn merge(
             }
             continue;
         };
-        // Any other empty variable is none: Compose and service managers leave them where nothing
-        // was given.
+
+        // An empty variable normally counts as unset, because Docker Compose and service managers
+        // define empty variables for values that were omitted.
         if !value::bare(text).is_empty() || NEVER_DROPPED.contains(&variable.as_str()) {
             set(&mut table, path, value::from_text(path, sample, text));
         }
     }
 
     for (name, text) in flags {
-        let is_named = |known: &&Setting| known.path.join(".") == value::trimmed(name);
-        let unknown = || {
+        let has_name = |known: &&Setting| known.path.join(".") == value::trimmed(name);
+        let unknown_setting_error = || {
             ConfigError(format!(
                 "{name}: unknown setting. See docs/configuration.md for the names of all settings."
             ))
         };
-        let Setting { path, sample } = known.values().find(is_named).ok_or_else(unknown)?;
+        let Setting { path, sample } = known
+            .values()
+            .find(has_name)
+            .ok_or_else(unknown_setting_error)?;
         set(&mut table, path, value::from_text(path, sample, text));
     }
 
@@ -149,21 +154,23 @@ fn merge(
     })?;
     config.limits.follow_changes();
 
-    // The one name that is an address everywhere.
-    let places = [
+    // `localhost` is accepted as a listen address, because it is the only host name that means the
+    // same on every machine.
+    let listen_addresses = [
         Some(&mut config.http.listen),
         config.http.metrics_listen.as_mut(),
     ];
 
-    for place in places.into_iter().flatten() {
-        if let Some(port) = place.strip_prefix("localhost:") {
-            *place = format!("127.0.0.1:{port}");
+    for address in listen_addresses.into_iter().flatten() {
+        if let Some(port) = address.strip_prefix("localhost:") {
+            *address = format!("127.0.0.1:{port}");
         }
     }
     Ok(config)
 }
 
-/// Fails if a period after which data is deleted could not be read as a time.
+/// Fails if a retention period could not be parsed as a duration, in which case it is still a
+/// string.
 fn check_periods(table: &mut Table) -> Result<(), ConfigError> {
     for period in PERIODS {
         let path: Vec<String> = period.setting.split('.').map(str::to_owned).collect();
@@ -179,7 +186,8 @@ fn check_periods(table: &mut Table) -> Result<(), ConfigError> {
     Ok(())
 }
 
-/// Whether a variable has our prefix, and no meaning apart from the settings.
+/// Returns whether a variable has Muster's prefix and no other known purpose, so that it was
+/// probably meant as a setting.
 fn may_be_a_setting(variable: &str, text: &str) -> bool {
     variable.starts_with(PREFIX)
         && !OTHER_VARIABLES.contains(&variable)
@@ -188,7 +196,8 @@ fn may_be_a_setting(variable: &str, text: &str) -> bool {
         && !is_of_a_service(variable, text)
 }
 
-/// Fails if a variable is a misspelt setting, since the node would run without what was meant.
+/// Fails if a variable looks like a misspelled setting. Otherwise the node would silently run
+/// without the intended value.
 fn check_spelling(variable: &str, known: &BTreeMap<String, Setting>) -> Result<(), ConfigError> {
     let names = known
         .keys()
@@ -206,7 +215,7 @@ fn check_spelling(variable: &str, known: &BTreeMap<String, Setting>) -> Result<(
     }
 }
 
-/// A warning for each variable that has our prefix and is ignored.
+/// Returns a warning for each variable that has Muster's prefix but is ignored.
 pub fn unknown_variables(environment: &[(String, String)]) -> Result<Vec<String>, ConfigError> {
     let known = known_settings()?;
     let warning = |(variable, _): &(String, String)| {
@@ -225,17 +234,19 @@ pub fn unknown_variables(environment: &[(String, String)]) -> Result<Vec<String>
     Ok(unknown.map(warning).collect())
 }
 
-/// Whether Kubernetes made a variable, for a service whose name begins like this program's:
-/// `MUSTER_SERVICE_HOST`, `MUSTER_PORT=tcp://…`, `MUSTER_PORT_4000_TCP_ADDR`. Pods get them by
-/// default.
+/// Returns whether Kubernetes generated the variable for a service whose name starts with `muster`.
+/// Pods get such variables by default, for example `MUSTER_SERVICE_HOST`, `MUSTER_PORT=tcp://…` and
+/// `MUSTER_PORT_4000_TCP_ADDR`.
 fn is_of_a_service(variable: &str, text: &str) -> bool {
     let protocols = ["tcp", "udp", "sctp"];
-    let of_port = |rest: &str| {
+    let starts_with_port_and_protocol = |rest: &str| {
         let mut parts = rest.split('_');
         let is_port = parts.next().is_some_and(|port| port.parse::<u16>().is_ok());
         is_port
             && parts.next().is_some_and(|protocol| {
-                protocols.iter().any(|it| it.eq_ignore_ascii_case(protocol))
+                protocols
+                    .iter()
+                    .any(|known| known.eq_ignore_ascii_case(protocol))
             })
     };
 
@@ -248,10 +259,11 @@ fn is_of_a_service(variable: &str, text: &str) -> bool {
                 .any(|protocol| text.starts_with(&format!("{protocol}://")))
         || variable
             .match_indices("_PORT_")
-            .any(|(at, found)| of_port(&variable[at + found.len()..]))
+            .any(|(at, found)| starts_with_port_and_protocol(&variable[at + found.len()..]))
 }
 
-/// What is wrong with a file, and where; the line itself may hold a secret.
+/// Describes a syntax error with its line number. The line is not quoted, because it may contain a
+/// secret.
 fn place_of(error: &toml::de::Error, text: &str) -> String {
     let before = error
         .span()
@@ -267,27 +279,28 @@ fn place_of(error: &toml::de::Error, text: &str) -> String {
 struct Setting {
     /// The setting's section, and its name in that section.
     path: Vec<String>,
-    /// A value of its type.
+    /// An example value, which shows the setting's type.
     sample: Value,
 }
 
-/// Every setting by the name of its variable: `http.listen` is `MUSTER_HTTP_LISTEN`.
+/// Returns all settings, keyed by environment variable. For example, `http.listen` has the key
+/// `MUSTER_HTTP_LISTEN`.
 fn known_settings() -> Result<BTreeMap<String, Setting>, ConfigError> {
-    // Options that are absent do not show in TOML, so they are given a value first.
-    let mut all = Config::default();
-    all.http.tls_certificate = Some(std::path::PathBuf::new());
-    all.http.tls_key = Some(std::path::PathBuf::new());
-    all.http.metrics_listen = Some(String::new());
-    all.http.public_url = Some(String::new());
-    all.files.bucket = Some(String::new());
-    all.files.endpoint = Some(String::new());
-    all.files.virtual_hosted = Some(false);
-    all.store.url = StoreUrl::parse("postgres://").ok();
-    all.store.tls_ca = Some(std::path::PathBuf::new());
-    all.store.schema = Some(String::new());
-    all.cluster = all.cluster.with_every_setting();
+    // TOML omits settings that are `None`, so each optional setting is given a value first.
+    let mut config = Config::default();
+    config.http.tls_certificate = Some(std::path::PathBuf::new());
+    config.http.tls_key = Some(std::path::PathBuf::new());
+    config.http.metrics_listen = Some(String::new());
+    config.http.public_url = Some(String::new());
+    config.files.bucket = Some(String::new());
+    config.files.endpoint = Some(String::new());
+    config.files.virtual_hosted = Some(false);
+    config.store.url = StoreUrl::parse("postgres://").ok();
+    config.store.tls_ca = Some(std::path::PathBuf::new());
+    config.store.schema = Some(String::new());
+    config.cluster = config.cluster.with_every_setting();
 
-    let table = Table::try_from(all).map_err(|error| ConfigError(error.to_string()))?;
+    let table = Table::try_from(config).map_err(|error| ConfigError(error.to_string()))?;
     let mut known = BTreeMap::new();
     for (section, settings) in table {
         let Value::Table(settings) = settings else {
@@ -309,7 +322,7 @@ fn known_settings() -> Result<BTreeMap<String, Setting>, ConfigError> {
     Ok(known)
 }
 
-/// Every setting by its name in the file, such as `http.listen`.
+/// Returns the dotted name of every setting, such as `http.listen`.
 #[cfg(test)]
 pub(crate) fn setting_names() -> Result<Vec<String>, ConfigError> {
     Ok(known_settings()?
@@ -318,7 +331,7 @@ pub(crate) fn setting_names() -> Result<Vec<String>, ConfigError> {
         .collect())
 }
 
-/// What a table has for a setting.
+/// Returns the value at `path` in nested tables.
 fn given<'a>(table: &'a mut Table, path: &[String]) -> Option<&'a mut Value> {
     let (first, rest) = path.split_first()?;
     match table.get_mut(first)? {

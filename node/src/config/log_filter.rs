@@ -3,7 +3,7 @@
 
 use muster_protocol::base::spelling::is_nearly;
 
-/// The levels, and what else they are called.
+/// Each log level with its accepted aliases.
 const LEVELS: [(&str, &[&str]); 6] = [
     ("off", &["none", "silent", "quiet", "disabled"]),
     (
@@ -35,25 +35,27 @@ const LEVELS: [(&str, &[&str]); 6] = [
     ("trace", &["all", "finest", "silly"]),
 ];
 
-/// Crates whose names are a directive by themselves.
+/// Known crate name prefixes. A word that starts with one of these is a valid directive without a
+/// level.
 const MODULES: [&str; 13] = [
     "muster", "ractor", "rmcp", "hyper", "h2", "rustls", "tokio", "tower", "axum", "redis",
     "deadpool", "mio", "postgres",
 ];
 
-/// A filter as the library takes it.
+/// A log filter in the syntax that the `tracing` filter library accepts.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Filter {
-    /// Levels by the library's own names, in a list such as `info,muster_actors=debug`.
+    /// A comma-separated list with canonical level names, such as `info,muster_actors=debug`.
     pub directives: String,
-    /// Words in the filter that are no level, and may be the names of modules.
+    /// The words that are neither a level nor a known module. They may still be module names.
     pub unknown: Vec<String>,
 }
 
-/// Reads a filter.
+/// Parses the value of `log.level`.
 ///
 /// # Errors
-/// A word that is nearly a level, or that stands without any: then nothing else would be logged.
+/// Fails if a word looks like a misspelled level, or if the filter consists only of unknown words.
+/// Such a filter would silently turn off most logging.
 pub fn filter(text: &str) -> Result<Filter, String> {
     let mut directives = Vec::new();
     let mut unknown = Vec::new();
@@ -72,10 +74,10 @@ pub fn filter(text: &str) -> Result<Filter, String> {
     if let [word, ..] = unknown.as_slice()
         && unknown.len() == directives.len()
     {
-        let instead = format!(
+        let advice = format!(
             "If it is a module name, write info,{word} so that the other modules keep logging."
         );
-        return Err(format!("{}. {instead}", no_level(word)));
+        return Err(format!("{}. {advice}", no_level(word)));
     }
 
     let directives: Vec<String> = directives.into_iter().map(Directive::into_text).collect();
@@ -87,7 +89,7 @@ pub fn filter(text: &str) -> Result<Filter, String> {
 
 enum Directive {
     Known(String),
-    /// A bare word that is neither a level nor a module that we know.
+    /// A single word that is neither a level nor a known module.
     Unknown(String),
 }
 
@@ -99,7 +101,7 @@ impl Directive {
     }
 }
 
-/// At commas, but for those in the braces of a span's fields.
+/// Splits a filter at commas, except for commas inside the braces of a span's fields.
 fn split(text: &str) -> Vec<&str> {
     let mut depth = 0_i32;
     text.split(|c| {
@@ -121,15 +123,15 @@ fn no_level(word: &str) -> String {
 }
 
 fn directive(text: &str) -> Result<Directive, String> {
-    // A field of a span has an equals sign as well, inside the brackets.
-    let target_ends = text.rfind(']').map_or(0, |at| at + 1);
-    let Some(equals) = text[target_ends..].find('=').map(|at| at + target_ends) else {
+    // A span's fields can also contain `=`, so the search starts after the closing bracket.
+    let target_end = text.rfind(']').map_or(0, |at| at + 1);
+    let Some(equals) = text[target_end..].find('=').map(|at| at + target_end) else {
         if let Some(level) = level(text) {
             return Ok(Directive::Known(level.to_owned()));
         }
 
         let is_module = text.contains("::")
-            || target_ends > 0
+            || target_end > 0
             || MODULES.iter().any(|module| text.starts_with(module));
         return match text {
             _ if is_module => Ok(Directive::Known(text.to_owned())),
@@ -144,7 +146,7 @@ fn directive(text: &str) -> Result<Directive, String> {
     Ok(Directive::Known(format!("{}={level}", target.trim())))
 }
 
-/// Whether a word is a level with one slip of the finger, or a number, which no module is called.
+/// Returns whether a word is a level with one typo, or a number. A number cannot be a module name.
 fn is_nearly_a_level(word: &str) -> bool {
     let word = word.to_lowercase();
     let mut names = LEVELS
@@ -156,13 +158,13 @@ fn is_nearly_a_level(word: &str) -> bool {
 
 fn level(word: &str) -> Option<&'static str> {
     let word = word.to_lowercase();
-    // The library's own numbers.
+    // The filter library also accepts the numbers 0 (off) to 5 (trace).
     if let Ok(number) = word.parse::<usize>() {
         return LEVELS.get(number).map(|(level, _)| *level);
     }
     LEVELS
         .iter()
-        .find(|(level, others)| *level == word || others.contains(&word.as_str()))
+        .find(|(level, aliases)| *level == word || aliases.contains(&word.as_str()))
         .map(|(level, _)| *level)
 }
 

@@ -132,13 +132,13 @@ impl Default for StoreConfig {
 }
 
 impl StoreConfig {
-    /// Whether the store is this node's alone.
+    /// Returns whether the node uses the embedded SQLite store instead of PostgreSQL.
     #[must_use]
     pub const fn is_embedded(&self) -> bool {
         self.url.is_none()
     }
 
-    /// `None` for the embedded store.
+    /// Returns the PostgreSQL connection settings, or `None` for the embedded store.
     #[must_use]
     pub fn postgres(&self) -> Option<muster_store::postgres::Settings<'_>> {
         Some(muster_store::postgres::Settings {
@@ -254,13 +254,13 @@ impl Default for LogConfig {
     }
 }
 
-/// Form of log lines.
+/// The format of log lines.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum LogFormat {
     /// Text if standard error is a terminal, otherwise JSON.
     Auto,
-    /// One JSON object a line.
+    /// One JSON object per line.
     Json,
     Text,
 }
@@ -316,21 +316,22 @@ pub struct ProtocolConfig {
 }
 
 impl ProtocolConfig {
-    /// The versions there are.
+    /// Builds the table of supported and deprecated protocol versions.
     ///
     /// # Errors
-    /// One that is above the latest.
+    /// Fails if a deprecated version is newer than the latest version.
     pub fn table(&self) -> Result<Table, ConfigError> {
         Table::new(self.deprecated.clone())
             .map_err(|problem| ConfigError(format!("protocol.deprecated: {problem}")))
     }
 }
 
-/// The secret that nodes share, from the environment; like the operator's token it is no setting.
+/// Returns the secret that the nodes of a cluster share. Like the operator token, it is read only
+/// from the environment and is not a setting.
 #[must_use]
 #[allow(
     clippy::disallowed_methods,
-    reason = "this is the module the lint leaves the environment to"
+    reason = "only this module may read environment variables"
 )]
 pub fn cluster_secret() -> Option<String> {
     std::env::var("MUSTER_CLUSTER_SECRET")
@@ -338,11 +339,12 @@ pub fn cluster_secret() -> Option<String> {
         .and_then(|text| given(&text))
 }
 
-/// The operator's token, from the environment; it is a secret, so it is no setting.
+/// Returns the operator token from the environment. The token is not a setting, because it is a
+/// secret.
 #[must_use]
 #[allow(
     clippy::disallowed_methods,
-    reason = "this is the module the lint leaves the environment to"
+    reason = "only this module may read environment variables"
 )]
 pub fn operator_token() -> Option<String> {
     std::env::var("MUSTER_ADMIN_TOKEN")
@@ -350,7 +352,8 @@ pub fn operator_token() -> Option<String> {
         .and_then(|text| given(&text))
 }
 
-/// The address of a node on this machine that has this process's environment.
+/// Returns the URL at which a node on this machine would listen, if it had this process's
+/// environment variables.
 #[must_use]
 pub fn local_url() -> String {
     let is_relevant =
@@ -371,19 +374,19 @@ pub fn local_url() -> String {
         flags: Vec::new(),
     };
     let http = layers::read(&sources).unwrap_or_default().http;
-    let place = http
+    let address = http
         .listen
         .replace("0.0.0.0:", "127.0.0.1:")
         .replace("[::]:", "[::1]:");
 
     match http.tls_certificate {
-        Some(_) => format!("https://{}", place.replace("127.0.0.1:", "localhost:")),
-        None => format!("http://{place}"),
+        Some(_) => format!("https://{}", address.replace("127.0.0.1:", "localhost:")),
+        None => format!("http://{address}"),
     }
 }
 
-/// A value from the environment or the command line, without the blanks, line ends and quotes that
-/// files of variables leave around it. `None` if the value is empty.
+/// Strips the whitespace, line endings and quotes that env files can leave around a value. Returns
+/// `None` if the remaining value is empty.
 #[must_use]
 pub fn given(text: &str) -> Option<String> {
     Some(value::bare(text))
@@ -391,8 +394,8 @@ pub fn given(text: &str) -> Option<String> {
         .map(str::to_owned)
 }
 
-/// What a node warns of at its start: variables that it ignores, and settings that keep very
-/// little.
+/// Returns the warnings that a node logs at startup: ignored environment variables, and retention
+/// settings that are suspiciously low.
 pub fn warnings(config: &Config) -> Result<Vec<String>, ConfigError> {
     let mut warnings = unknown_variables(&environment()?)?;
     warnings.extend(
@@ -404,7 +407,8 @@ pub fn warnings(config: &Config) -> Result<Vec<String>, ConfigError> {
     Ok(warnings)
 }
 
-/// The environment. Fails if a `MUSTER_*` variable is not UTF-8; other variables need not be.
+/// Returns the environment variables. Fails if the value of a `MUSTER_*` variable is not UTF-8.
+/// Other variables that are not UTF-8 are skipped.
 pub fn environment() -> Result<Vec<(String, String)>, ConfigError> {
     let mut variables = Vec::new();
     for (name, value) in std::env::vars_os() {

@@ -1,5 +1,5 @@
-//! Finds settings that delete data much sooner than is usually meant, as when a number has lost its
-//! unit.
+//! Warns about settings that delete data much sooner than the operator probably intended, for
+//! example because a number is missing its unit.
 
 use super::Config;
 
@@ -9,16 +9,16 @@ const DAY_MS: u64 = 24 * HOUR_MS;
 const DAY_S: u64 = DAY_MS / 1_000;
 const TEAM_BYTES_MIN: usize = 1 << 20;
 
-/// What to do about any of these warnings.
+/// The advice that accompanies each of these warnings.
 pub const RETENTION_ADVICE: &str = "A number without a unit means milliseconds or bytes, and the unit m means minutes. If you meant a \
      larger value, write it like 30d or 256MiB.";
 
-/// A setting that says after how long something is deleted.
+/// A setting that specifies how long something is retained.
 pub(super) struct Period {
     pub setting: &'static str,
-    /// What happens at its end.
+    /// What happens when the period ends, as a phrase for the warning.
     consequence: &'static str,
-    /// `None` is for ever.
+    /// Reads the period from a configuration. `None` means forever.
     ms: fn(&Config) -> Option<u64>,
 }
 
@@ -60,8 +60,8 @@ pub(super) const PERIODS: [Period; 7] = [
     },
 ];
 
-/// A warning if a period is under an hour, or under a day and looks like whole days that were given
-/// in seconds.
+/// Returns a warning if a period is suspiciously short: under an hour, or under a day and equal to
+/// a whole number of days counted in seconds instead of milliseconds.
 #[must_use]
 pub fn short_period(setting: &str, ms: u64, consequence: &str) -> Option<String> {
     let looks_like_seconds = ms < DAY_MS && ms.is_multiple_of(DAY_S) && !ms.is_multiple_of(HOUR_MS);
@@ -75,7 +75,7 @@ pub fn short_period(setting: &str, ms: u64, consequence: &str) -> Option<String>
 }
 
 impl Config {
-    /// A warning for each setting that keeps very little.
+    /// Returns a warning for each retention setting that is suspiciously low.
     #[must_use]
     pub fn retention_warnings(&self) -> Vec<String> {
         let mut warnings: Vec<String> = PERIODS
@@ -85,7 +85,7 @@ impl Config {
             })
             .collect();
 
-        for (setting, value, least) in [
+        for (setting, value, minimum) in [
             ("limits.team_entries_max", self.limits.team_entries_max, 1),
             (
                 "limits.team_entries_bytes_max",
@@ -93,7 +93,7 @@ impl Config {
                 TEAM_BYTES_MIN,
             ),
         ] {
-            if value < least {
+            if value < minimum {
                 warnings.push(format!(
                     "{setting} is {value}, which is very low. Muster will keep almost no team history, such \
                      as messages and finished votes."

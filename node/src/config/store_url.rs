@@ -9,7 +9,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 pub struct StoreUrl(String);
 
 impl StoreUrl {
-    /// The error does not echo the text, which may hold a password.
+    /// Checks the URL's scheme. The error does not quote the text, which may contain a password.
     pub fn parse(text: &str) -> Result<Self, String> {
         if text.starts_with("postgres://") || text.starts_with("postgresql://") {
             return Ok(Self(text.to_owned()));
@@ -29,18 +29,19 @@ impl StoreUrl {
         &self.0
     }
 
-    /// The URL without its password, wherever in the URL that stands.
+    /// Returns the URL with its password hidden. A password can also be a query parameter, so only
+    /// the values of known harmless parameters are shown.
     fn redacted(&self) -> String {
         let (scheme, rest) = self.0.split_once("://").unwrap_or_default();
-        let (place, options) = rest.split_once('?').unwrap_or((rest, ""));
+        let (address, options) = rest.split_once('?').unwrap_or((rest, ""));
 
         // A password may contain the URL's delimiters, if the operator forgot to encode them.
-        let place = match place.rsplit_once('@') {
+        let address = match address.rsplit_once('@') {
             Some((account, host)) => {
                 let user = account.split(':').next().unwrap_or_default();
                 format!("{user}:***@{host}")
             }
-            None => place.to_owned(),
+            None => address.to_owned(),
         };
 
         let options: Vec<String> = options
@@ -59,8 +60,8 @@ impl StoreUrl {
                 None => "***".to_owned(),
             })
             .collect();
-        let mark = if options.is_empty() { "" } else { "?" };
-        format!("{scheme}://{place}{mark}{}", options.join("&"))
+        let separator = if options.is_empty() { "" } else { "?" };
+        format!("{scheme}://{address}{separator}{}", options.join("&"))
     }
 }
 

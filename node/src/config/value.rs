@@ -1,6 +1,6 @@
-//! Parses setting values leniently, guided by the setting's type: `yes` is true, `10s` becomes
-//! milliseconds, and a name may be a number. Surrounding whitespace and quotes, which env files
-//! preserve, are stripped.
+//! Parses setting values leniently, guided by the setting's type. For example, `yes` means true,
+//! `10s` is converted to milliseconds, and a number is accepted for a string setting. Surrounding
+//! whitespace and quotes, which env files preserve, are stripped.
 
 use muster_protocol::base::duration;
 use toml::{Table, Value};
@@ -8,16 +8,17 @@ use toml::{Table, Value};
 use super::Config;
 use super::retention::PERIODS;
 
-/// The text without surrounding blanks, or the invisible characters that editors and env files
+/// Strips surrounding whitespace, and the invisible characters that editors and env files can
 /// leave.
 pub fn trimmed(text: &str) -> &str {
     text.trim_matches(|c: char| c.is_whitespace() || matches!(c, '\u{feff}' | '\u{200b}' | '\0'))
 }
 
-/// Quotes that people put around a value, and editors make of them.
+/// Pairs of opening and closing quotes, including the typographic quotes that editors substitute.
 const QUOTES: [(char, char); 4] = [('"', '"'), ('\'', '\''), ('“', '”'), ('‘', '’')];
 
-/// Without the quotes that surround the whole either: `docker --env-file` and Kubernetes keep them.
+/// Trims the text, and strips a pair of quotes that surrounds all of it. `docker --env-file` and
+/// Kubernetes pass such quotes on as part of the value.
 pub fn bare(text: &str) -> &str {
     let text = trimmed(text);
     let inside = |(open, close): (char, char)| {
@@ -28,13 +29,13 @@ pub fn bare(text: &str) -> &str {
     QUOTES.into_iter().find_map(inside).map_or(text, trimmed)
 }
 
-/// The value for a setting, from text: the first reading of it that the setting takes, else the
-/// text.
+/// Converts text to a value for the setting at `path`, whose type `sample` shows. Returns the first
+/// interpretation of the text that the setting accepts.
 pub fn from_text(path: &[String], sample: &Value, text: &str) -> Value {
     let parsed = parse(text);
     let bare = bare(text);
-    let readings = match sample {
-        // Digits are text here, and a table or a list is one, too.
+    let candidates = match sample {
+        // For a string setting, text that looks like a number, table or list is still a string.
         Value::String(_) => match parsed {
             Some(Value::String(text)) => texts(trimmed(&text)),
             _ => texts(bare),
@@ -51,10 +52,14 @@ pub fn from_text(path: &[String], sample: &Value, text: &str) -> Value {
             .collect(),
     };
 
-    let fitting = readings.iter().find(|reading| fits(path, reading)).cloned();
-    // What does not fit is refused by the check that names it.
-    fitting
-        .or_else(|| readings.into_iter().next())
+    let accepted = candidates
+        .iter()
+        .find(|candidate| fits(path, candidate))
+        .cloned();
+    // If no interpretation is accepted, an invalid value is returned anyway. Deserialization then
+    // rejects it with an error that names the setting.
+    accepted
+        .or_else(|| candidates.into_iter().next())
         .unwrap_or_else(|| Value::String(bare.to_owned()))
 }
 
@@ -63,9 +68,12 @@ pub fn from_text(path: &[String], sample: &Value, text: &str) -> Value {
 pub fn from_file(path: &[String], sample: &Value, value: Value) -> Value {
     let text = match (&value, sample) {
         (Value::String(text), Value::String(_)) => {
-            let readings = texts(trimmed(text));
-            let fitting = readings.iter().find(|reading| fits(path, reading)).cloned();
-            return fitting.unwrap_or(value);
+            let candidates = texts(trimmed(text));
+            let accepted = candidates
+                .iter()
+                .find(|candidate| fits(path, candidate))
+                .cloned();
+            return accepted.unwrap_or(value);
         }
         (Value::String(text), _) => text.clone(),
         (
@@ -77,7 +85,7 @@ pub fn from_file(path: &[String], sample: &Value, value: Value) -> Value {
     from_text(path, sample, &text)
 }
 
-/// What TOML makes of a text.
+/// Parses text as a single TOML value.
 fn parse(text: &str) -> Option<Value> {
     let mut table: Table = format!("value = {}", trimmed(text)).parse().ok()?;
     if table.len() == 1 {
@@ -91,13 +99,14 @@ fn json(text: &str) -> Option<Value> {
     serde_json::from_str(text).ok()
 }
 
-/// A text, and for a setting that takes certain words only, the word.
+/// Returns the candidate values for a string setting: the text itself and, for a single word, its
+/// lowercase form. The lowercase form lets an enum setting accept any letter case.
 fn texts(text: &str) -> Vec<Value> {
     let is_word = text
         .chars()
         .all(|c| c.is_ascii_alphanumeric() || c == '-' || c == '_');
-    let word = is_word.then(|| Value::String(text.to_lowercase()));
-    [Some(Value::String(text.to_owned())), word]
+    let lowercase = is_word.then(|| Value::String(text.to_lowercase()));
+    [Some(Value::String(text.to_owned())), lowercase]
         .into_iter()
         .flatten()
         .collect()
@@ -124,7 +133,7 @@ fn list(text: &str) -> Value {
     Value::Array(items.map(|item| Value::String(item.to_owned())).collect())
 }
 
-/// Names of units, and how many bytes they are.
+/// The names of each size unit, and its number of bytes.
 const SIZES: [(&[&str], u64); 7] = [
     (&["b", "byte", "bytes"], 1),
     (&["kb"], 1_000),
@@ -135,7 +144,8 @@ const SIZES: [(&[&str], u64); 7] = [
     (&["g", "gi", "gib"], 1 << 30),
 ];
 
-/// A number; with a unit where the setting's name says which it counts.
+/// Parses an integer. A duration unit is allowed if the setting's name ends in `_ms`, and a size
+/// unit if the name contains `_bytes`.
 fn number(path: &[String], text: &str) -> Option<Value> {
     if let Some(Value::Integer(number)) = parse(text) {
         return Some(Value::Integer(number));
@@ -143,12 +153,13 @@ fn number(path: &[String], text: &str) -> Option<Value> {
 
     let name = path.last()?;
     if name.ends_with("_ms") {
-        // Months taken for minutes would delete nearly everything. Elsewhere M stays minutes, so
-        // that nodes still start.
-        let deletes = PERIODS
+        // A retention period must not use the unit `M`, because reading months as minutes would
+        // delete nearly everything. Other settings still read `M` as minutes, so that existing
+        // configurations keep working.
+        let is_retention_period = PERIODS
             .iter()
             .any(|period| period.setting == path.join("."));
-        let text = if deletes {
+        let text = if is_retention_period {
             text.to_owned()
         } else {
             text.to_lowercase()
@@ -168,10 +179,13 @@ fn number(path: &[String], text: &str) -> Option<Value> {
     let (_, factor) = SIZES
         .iter()
         .find(|(names, _)| names.contains(&unit.as_str()))?;
-    let (whole, fraction) = digits.trim().split_once('.').unwrap_or((digits.trim(), ""));
+    let (integer_part, fraction) = digits.trim().split_once('.').unwrap_or((digits.trim(), ""));
 
     // Computed in integers, so that `1.5kB` is exactly 1500.
-    let digits: u64 = format!("{whole}{fraction}").replace('_', "").parse().ok()?;
+    let digits: u64 = format!("{integer_part}{fraction}")
+        .replace('_', "")
+        .parse()
+        .ok()?;
     let scale = 10_u64.checked_pow(u32::try_from(fraction.len()).ok()?)?;
     let product = digits.checked_mul(*factor)?;
     let value = i64::try_from(product / scale).ok()?;
@@ -180,7 +194,7 @@ fn number(path: &[String], text: &str) -> Option<Value> {
         .then_some(Value::Integer(value))
 }
 
-/// Whether a setting takes a value, as far as types go.
+/// Returns whether `value` has a valid type for the setting at `path`. Ranges are not checked.
 fn fits(path: &[String], value: &Value) -> bool {
     let nested = path.iter().rev().fold(value.clone(), |inner, name| {
         Value::Table(Table::from_iter([(name.clone(), inner)]))

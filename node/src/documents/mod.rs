@@ -1,5 +1,5 @@
-//! Documents generated from the code's own tables. What is served, what is checked in under `docs/`
-//! and what a test compares are the same bytes.
+//! Generates the AsyncAPI document and the error reference from the catalogs in the code. The node
+//! serves the same bytes that are checked in under `docs/`, and a test compares them.
 //!
 //! AsyncAPI messages are named by direction (`receive.offer`, `send.offer`), because an event that
 //! goes both ways has two payloads.
@@ -13,7 +13,7 @@ use muster_protocol::wire::catalog::{EventEntry, TOPICS, TopicEntry};
 use muster_protocol::wire::websocket::CloseCode;
 use serde_json::{Map, Value, json};
 
-/// The sockets, topics and events, as AsyncAPI 3.
+/// Returns the AsyncAPI 3 document, which describes the sockets, topics and events.
 #[must_use]
 pub fn asyncapi() -> String {
     let mut channels = Map::new();
@@ -85,7 +85,7 @@ fn describe(
     messages.insert(key, message);
 }
 
-/// The frames at `/v1`.
+/// Adds the channel that describes the JSON frames of the realtime protocol at `/v1`.
 fn realtime_frames(channels: &mut Map<String, Value>, operations: &mut Map<String, Value>) {
     let mut messages = Map::new();
     for (direction, frames) in [("receive", catalog::REQUESTS), ("send", catalog::FRAMES)] {
@@ -95,19 +95,20 @@ fn realtime_frames(channels: &mut Map<String, Value>, operations: &mut Map<Strin
         }
     }
 
-    let described = json!({
+    let channel = json!({
         "address": "/v1",
         "description": "Channels, presence and direct messages for an app's clients, which are called peers. Peers \
             connect with `?token=` or `?key=`.",
         "messages": messages,
     });
-    channels.insert("realtime".into(), described);
+    channels.insert("realtime".into(), channel);
 }
 
-/// `analytics:agent:{agent_id}` is `analytics.agent`.
+/// Derives a channel name from a topic pattern. For example, `analytics:agent:{agent_id}` becomes
+/// `analytics.agent`.
 fn channel_name(pattern: &str) -> String {
-    let fixed = pattern.split('{').next().unwrap_or_default();
-    fixed.trim_end_matches(':').replace(':', ".")
+    let fixed_prefix = pattern.split('{').next().unwrap_or_default();
+    fixed_prefix.trim_end_matches(':').replace(':', ".")
 }
 
 fn schema(text: &str) -> Value {
@@ -164,17 +165,17 @@ fn errors_value() -> Value {
     rows.collect()
 }
 
-/// The table of errors, for machines.
+/// Returns the table of error codes as JSON.
 #[must_use]
 pub fn errors_json() -> String {
     pretty(&errors_value())
 }
 
-/// The manual's page of errors. The template lists the codes that have no table in the code, such
-/// as task errors.
+/// Returns the manual's error reference. The template itself lists the codes that have no catalog
+/// in the code, such as task errors.
 #[must_use]
 pub fn errors_markdown() -> String {
-    let requests = ErrorCode::ALL.iter().map(|code| {
+    let request_error_rows = ErrorCode::ALL.iter().map(|code| {
         let reason = code.reason();
         let rest_code = code.rest_code();
         let status = code.http_status();
@@ -185,10 +186,10 @@ pub fn errors_markdown() -> String {
         )
     });
 
-    let closes = CloseCode::ALL
+    let close_code_rows = CloseCode::ALL
         .iter()
         .map(|code| format!("| {} | {} |", code.number(), code.meaning()));
-    let problems = Problem::ALL.iter().map(|problem| {
+    let realtime_error_rows = Problem::ALL.iter().map(|problem| {
         format!(
             "| `{}` | {} | {} |",
             problem.code(),
@@ -198,11 +199,17 @@ pub fn errors_markdown() -> String {
     });
 
     include_str!("errors.template")
-        .replace("%REQUEST_ERRORS%", &requests.collect::<Vec<_>>().join("\n"))
-        .replace("%CLOSE_CODES%", &closes.collect::<Vec<_>>().join("\n"))
+        .replace(
+            "%REQUEST_ERRORS%",
+            &request_error_rows.collect::<Vec<_>>().join("\n"),
+        )
+        .replace(
+            "%CLOSE_CODES%",
+            &close_code_rows.collect::<Vec<_>>().join("\n"),
+        )
         .replace(
             "%REALTIME_ERRORS%",
-            &problems.collect::<Vec<_>>().join("\n"),
+            &realtime_error_rows.collect::<Vec<_>>().join("\n"),
         )
 }
 

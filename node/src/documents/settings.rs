@@ -66,32 +66,34 @@ struct Field {
     group: Option<String>,
 }
 
-fn fields(structure: &str) -> Vec<Field> {
-    let head = format!("pub struct {structure} {{\n");
+/// Parses the public fields of the struct with this name from the source files, with their doc
+/// comments.
+fn fields(struct_name: &str) -> Vec<Field> {
+    let header = format!("pub struct {struct_name} {{\n");
     let Some((_, body)) = SOURCES
         .iter()
-        .find_map(|source| source.split_once(head.as_str()))
+        .find_map(|source| source.split_once(header.as_str()))
     else {
         return Vec::new();
     };
 
     let body = body.split("\n}").next().unwrap_or_default();
-    let mut found = Vec::new();
-    let mut meaning = String::new();
+    let mut fields = Vec::new();
+    let mut description = String::new();
     let mut renamed = None;
     let mut group = None;
     for line in body.lines().map(str::trim) {
         if let Some(comment) = line.strip_prefix("///") {
-            meaning.push_str(comment);
+            description.push_str(comment);
         } else if let Some(heading) = line.strip_prefix("// Group: ") {
             group = Some(heading.to_owned());
         } else if let Some(name) = line.strip_prefix("#[serde(rename = \"") {
             renamed = name.split('"').next().map(str::to_owned);
-        } else if let Some((name, kind)) = line
+        } else if let Some((name, type_name)) = line
             .strip_prefix("pub ")
             .and_then(|field| field.split_once(':'))
         {
-            let kind = kind
+            let type_name = type_name
                 .trim()
                 .trim_end_matches(',')
                 .rsplit("::")
@@ -100,19 +102,19 @@ fn fields(structure: &str) -> Vec<Field> {
                 .to_owned();
 
             let name = renamed.take().unwrap_or_else(|| name.to_owned());
-            found.push(Field {
+            fields.push(Field {
                 name,
-                kind,
-                meaning: std::mem::take(&mut meaning).trim().to_owned(),
+                kind: type_name,
+                meaning: std::mem::take(&mut description).trim().to_owned(),
                 group: group.take(),
             });
         }
     }
 
-    found
+    fields
 }
 
-/// Each section with its settings and their descriptions, in source order.
+/// Returns each section with its settings, in source order.
 fn meanings() -> Vec<(Field, Vec<Field>)> {
     let with_settings = |section: Field| {
         let settings = fields(&section.kind);
@@ -121,7 +123,8 @@ fn meanings() -> Vec<(Field, Vec<Field>)> {
     fields("Config").into_iter().map(with_settings).collect()
 }
 
-/// The bound that validation reports if it rejects the value.
+/// Returns the bound from the error message, such as `at least 1`, if validation rejects `value` as
+/// out of range.
 fn refused(name: &str, value: u64) -> Option<String> {
     let error = combine(None, &[], &[(name.to_owned(), value.to_string())]).err()?;
     let problem = error.0.strip_prefix(name)?.strip_prefix(": must be ")?;
@@ -132,17 +135,19 @@ fn refused(name: &str, value: u64) -> Option<String> {
     is_bound.then(|| bound.to_owned())
 }
 
+/// Describes the valid range of an integer setting. The range is found by validating extreme
+/// values.
 fn bounds(name: &str, default: Option<&Value>) -> String {
     if !matches!(default, Some(Value::Integer(_))) {
         return String::new();
     }
 
-    let least = refused(name, 0);
+    let lower_bound = refused(name, 0);
     // Try each integer type's maximum, so that validation rather than parsing rejects the value.
     let largest = [BOUND_MAX, u64::from(u32::MAX), u64::from(u16::MAX)];
-    let most = largest.into_iter().find_map(|value| refused(name, value));
-    let most = most.filter(|bound| least.as_ref() != Some(bound));
-    [least, most]
+    let upper_bound = largest.into_iter().find_map(|value| refused(name, value));
+    let upper_bound = upper_bound.filter(|bound| lower_bound.as_ref() != Some(bound));
+    [lower_bound, upper_bound]
         .into_iter()
         .flatten()
         .map(|bound| format!("; {bound}"))
@@ -171,7 +176,7 @@ fn shown(name: &str, default: Option<&Value>) -> String {
     match default {
         None => "not set".to_owned(),
         Some(Value::Integer(number)) => format!("`{}`", with_unit(name, *number)),
-        // A table is shown in one line, as `--set` takes it.
+        // A table is shown on one line, in the format that `--set` accepts.
         Some(Value::Table(fields)) if !fields.is_empty() => {
             let fields: Vec<String> = fields
                 .iter()
@@ -183,29 +188,30 @@ fn shown(name: &str, default: Option<&Value>) -> String {
     }
 }
 
-/// Every setting with its default, as a list and as a configuration file.
+/// Returns the text of `docs/configuration.md`, which lists every setting and ends with the
+/// defaults as a configuration file.
 pub fn reference() -> String {
     let defaults = Table::try_from(Config::default()).unwrap_or_default();
     let mut out = String::new();
-    let mut important = vec![String::new(); IMPORTANT.len()];
+    let mut important_rows = vec![String::new(); IMPORTANT.len()];
     for (section, settings) in meanings() {
         // Writing into a String cannot fail.
-        let _infallible = write!(out, "\n## `[{}]`\n\n{}\n", section.name, section.meaning);
-        let given = defaults.get(&section.name).and_then(Value::as_table);
+        let _ = write!(out, "\n## `[{}]`\n\n{}\n", section.name, section.meaning);
+        let section_defaults = defaults.get(&section.name).and_then(Value::as_table);
         for (index, setting) in settings.into_iter().enumerate() {
             if let Some(group) = &setting.group {
-                let _infallible = write!(out, "\n### {group}\n\n");
+                let _ = write!(out, "\n### {group}\n\n");
             } else if index == 0 {
                 out.push('\n');
             }
 
             let name = format!("{}.{}", section.name, setting.name);
-            let default = given.and_then(|given| given.get(&setting.name));
-            let shown = shown(&name, default);
+            let default = section_defaults.and_then(|table| table.get(&setting.name));
+            let default_text = shown(&name, default);
             let bounds = bounds(&name, default);
-            let _infallible = writeln!(
+            let _ = writeln!(
                 out,
-                "* **`{name}`** (default: {shown}{bounds}): {}",
+                "* **`{name}`** (default: {default_text}{bounds}): {}",
                 setting.meaning
             );
 
@@ -216,15 +222,17 @@ pub fn reference() -> String {
                     .next()
                     .unwrap_or_default()
                     .trim_end_matches('.');
-                important[row] =
-                    format!("| [`{name}`](#{}) | {shown} | {summary}. |", section.name);
+                important_rows[row] = format!(
+                    "| [`{name}`](#{}) | {default_text} | {summary}. |",
+                    section.name
+                );
             }
         }
     }
 
     let file = toml::to_string_pretty(&Config::default()).unwrap_or_default();
-    let _infallible = write!(out, "\n## The defaults as a file\n\n```toml\n{file}```\n");
-    INTRODUCTION.replace("{important}", &important.join("\n")) + out.as_str()
+    let _ = write!(out, "\n## The defaults as a file\n\n```toml\n{file}```\n");
+    INTRODUCTION.replace("{important}", &important_rows.join("\n")) + out.as_str()
 }
 
 #[cfg(test)]

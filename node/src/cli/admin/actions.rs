@@ -1,4 +1,5 @@
-//! `muster message`, `connection`, `class`, `instance` and `end-user`: changes to one of these.
+//! `muster message`, `connection`, `class`, `instance` and `end-user`: commands that show, change
+//! or delete a single resource.
 
 use clap::{Args, Subcommand};
 use http::Method;
@@ -137,8 +138,8 @@ pub(crate) async fn run(command: ActionCommand) -> Result<(), RunError> {
             agent,
             server,
         }) => {
-            let acting = agent.as_deref().map(|agent| ("x-agent-id", agent.trim()));
-            return erase(&server, "external-clients", &name, acting.as_slice()).await;
+            let agent_header = agent.as_deref().map(|agent| ("x-agent-id", agent.trim()));
+            return erase(&server, "external-clients", &name, agent_header.as_slice()).await;
         }
         ActionCommand::Message(MessageCommand::Send(arguments)) => {
             return send::run(arguments).await;
@@ -184,23 +185,25 @@ pub(crate) async fn run(command: ActionCommand) -> Result<(), RunError> {
     show(&server, method, &path, body).await
 }
 
-/// Deletes an agent, a user or an end user.
+/// Deletes an agent, a user or an end user, with all of their data. `collection` is the path below
+/// `/api/v1` that contains `name`.
 pub(crate) async fn erase(
     server: &Server,
-    list: &str,
+    collection: &str,
     name: &str,
     headers: &[(&str, &str)],
 ) -> Result<(), RunError> {
     let path = format!(
-        "/api/v1/{list}/{}",
+        "/api/v1/{collection}/{}",
         utf8_percent_encode(name, NON_ALPHANUMERIC)
     );
     let (status, body) = server
         .client()?
         .send_with(Method::DELETE, &path, headers, None)
         .await?;
-    let answer = read_data(status, &body)?;
-    if answer["found"] == false {
+    let response = read_data(status, &body)?;
+
+    if response["found"] == false {
         let causes = "Either the data was already deleted, or the name or the agent is wrong.";
         let advice = "Names must match exactly, including spaces and letter case. Run `muster tasks --user NAME` \
              to list an end user's tasks.";
@@ -208,8 +211,8 @@ pub(crate) async fn erase(
         return Err(format!("no data was found for the end user {name}. {causes} {advice}").into());
     }
 
-    print(&serde_json::to_string_pretty(&answer)?);
-    if answer["removed"] == false {
+    print(&serde_json::to_string_pretty(&response)?);
+    if response["removed"] == false {
         output::note(
             "There is a lot of data to delete. The server continues the deletion in the background.",
         );

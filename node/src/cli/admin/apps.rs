@@ -175,10 +175,11 @@ pub(crate) async fn run(command: AppCommand) -> Result<(), RunError> {
             groups,
             server,
         } => {
-            let warning = history_ms
-                .filter(|ms| *ms > 0)
-                .and_then(|ms| config::short_period("--history-ms", ms, "messages are deleted"));
-            if let Some(warning) = warning {
+            if let Some(history_ms) = history_ms
+                && history_ms > 0
+                && let Some(warning) =
+                    config::short_period("--history-ms", history_ms, "messages are deleted")
+            {
                 output::note(&warning);
             }
 

@@ -143,11 +143,17 @@ pub(crate) struct Selection {
 }
 
 impl Selection {
-    /// By the names that the API has for them.
+    /// Returns the filters as name-value pairs, under the names that the API uses.
     pub(crate) fn fields(&self) -> Result<Vec<(&'static str, Option<String>)>, RunError> {
-        let tags = Some(input::tags_of("--tag", &self.tags)?).filter(|tags| !tags.is_empty());
+        let tags = input::tags_of("--tag", &self.tags)?;
+        let tags_json = if tags.is_empty() {
+            None
+        } else {
+            Some(Value::from(tags).to_string())
+        };
+
         Ok(vec![
-            ("tags", tags.map(|tags| Value::from(tags).to_string())),
+            ("tags", tags_json),
             ("error_type", self.error.clone()),
             ("failed_step", self.step.clone()),
             ("created_after", self.since.clone()),
@@ -161,11 +167,10 @@ pub(crate) fn shown_tags(tags: &Value) -> String {
     let pairs: Vec<String> = pairs
         .map(|(name, value)| format!("{name}={}", value.as_str().unwrap_or_default()))
         .collect();
-    output::text(
-        &Some(pairs.join(", "))
-            .filter(|text| !text.is_empty())
-            .into(),
-    )
+    if pairs.is_empty() {
+        return output::text(&Value::Null);
+    }
+    pairs.join(", ")
 }
 
 pub(crate) fn agent_id(text: &str) -> Result<AgentId, &'static str> {
@@ -229,6 +234,7 @@ const INSTANCES: &[Column] = &[
     ("TIMERS", "/timer_count", Text),
     ("LAST WOKEN", "/started_at", Age),
 ];
+
 const STORAGE: &[Column] = &[
     ("USER", "/user_id", Text),
     (
@@ -268,28 +274,29 @@ const KEYS: &[Column] = &[
     ("REVOKED", "/revoked_at", Text),
 ];
 
-/// The server withholds the names of other users' private agents.
+/// Returns the agent's name, or its id if the name is missing. The server withholds the names of
+/// other users' private agents.
 pub(crate) fn agent_name(agent: &Value) -> String {
-    output::text(
-        &agent[if agent["name"].is_null() {
-            "id"
-        } else {
-            "name"
-        }],
-    )
+    let field = if agent["name"].is_null() {
+        "id"
+    } else {
+        "name"
+    };
+    output::text(&agent[field])
 }
 
-/// An agent's base price, followed by the prices that its capabilities have.
+/// Formats an agent's base price, followed by the prices of individual capabilities.
 fn prices(agent: &Value) -> String {
     let handlers = agent["handlers"].as_object().into_iter().flatten();
     let prices: Vec<String> = handlers
-        .filter_map(|(name, terms)| Some(format!("{name}={}", terms["price"].as_str()?)))
+        .filter_map(|(name, handler)| Some(format!("{name}={}", handler["price"].as_str()?)))
         .collect();
-    let base = output::text(&agent["base_price"]);
+    let base_price = output::text(&agent["base_price"]);
+
     if prices.is_empty() {
-        base
+        base_price
     } else {
-        format!("{base} ({})", prices.join(", "))
+        format!("{base_price} ({})", prices.join(", "))
     }
 }
 
@@ -298,6 +305,8 @@ pub(crate) fn took(ms: &Value) -> String {
         .map_or_else(|| output::text(ms), report::duration)
 }
 
+/// Formats a task's status. The reason why a task is not running is shown in preference to the
+/// plain status.
 pub(crate) fn task_status(task: &Value) -> String {
     let reasons: Vec<String> = task["waiting_for"]
         .as_array()
@@ -319,6 +328,7 @@ pub(crate) fn task_status(task: &Value) -> String {
     flag.map_or_else(|| output::text(&task["status"]), str::to_owned)
 }
 
+/// The rows of a list, collected from one or more pages.
 pub(crate) struct Listing {
     pub rows: Vec<Value>,
     pub has_more: bool,
@@ -326,7 +336,8 @@ pub(crate) struct Listing {
     pub now: Timestamp,
 }
 
-/// Follows the cursors of an admin list. `filters` is empty or has the form `&name=value`.
+/// Fetches up to `limit` rows of the admin list `name`, page by page. `filters` is either empty or
+/// a series of `&name=value` parameters.
 pub(crate) async fn fetch(
     client: &HttpClient,
     name: &str,
@@ -336,7 +347,7 @@ pub(crate) async fn fetch(
     fetch_from(client, &format!("/api/v1/admin/{name}"), filters, limit).await
 }
 
-/// Like [`fetch`], for the list at any path.
+/// Works like [`fetch`], but takes the full path of the list.
 pub(crate) async fn fetch_from(
     client: &HttpClient,
     path: &str,
@@ -346,19 +357,19 @@ pub(crate) async fn fetch_from(
     let mut rows = Vec::new();
     let mut cursor = String::new();
     loop {
-        let wanted = PAGE_ROWS.min(limit - rows.len());
-        let mut answer = client
-            .envelope(&format!("{path}?limit={wanted}{filters}{cursor}"))
+        let page_size = PAGE_ROWS.min(limit - rows.len());
+        let mut response = client
+            .envelope(&format!("{path}?limit={page_size}{filters}{cursor}"))
             .await?;
-        if let Value::Array(page) = answer["data"].take() {
+        if let Value::Array(page) = response["data"].take() {
             rows.extend(page);
         }
 
-        cursor = parameter("cursor", answer["meta"]["pagination"]["cursor"].as_str());
+        cursor = parameter("cursor", response["meta"]["pagination"]["cursor"].as_str());
         if cursor.is_empty() || rows.len() >= limit {
             let has_more = !cursor.is_empty() || rows.len() > limit;
             rows.truncate(limit);
-            let now = output::timestamp(&answer["meta"]["timestamp"])
+            let now = output::timestamp(&response["meta"]["timestamp"])
                 .unwrap_or_else(system_clock::own_time);
             return Ok(Listing {
                 rows,
@@ -369,6 +380,8 @@ pub(crate) async fn fetch_from(
     }
 }
 
+/// Formats `&name=value` for a query string. Returns an empty string if the value is missing or
+/// blank.
 pub(crate) fn parameter(name: &str, value: Option<&str>) -> String {
     let value = value.map(str::trim).filter(|value| !value.is_empty());
     value
@@ -376,102 +389,99 @@ pub(crate) fn parameter(name: &str, value: Option<&str>) -> String {
         .unwrap_or_default()
 }
 
+/// The filters that apply to several lists.
+#[derive(Default)]
+struct CommonFilters {
+    search: Option<String>,
+    status: Option<String>,
+    capability: Option<String>,
+}
+
 pub(crate) async fn run(command: ListCommand) -> Result<(), RunError> {
-    let selected = match &command {
+    let task_filters = match &command {
         ListCommand::Tasks { selection, .. } | ListCommand::Failures { selection, .. } => {
             selection.fields()?
         }
         _ => Vec::new(),
     };
 
-    let (name, columns, [search, status, capability], options) = match command {
+    let without_agent = |options: Options| AgentOptions {
+        agent: None,
+        options,
+    };
+    let mut common = CommonFilters::default();
+    let (name, columns, options) = match command {
         ListCommand::Agents {
             search,
             status,
             capability,
             options,
-        } => (
-            "agents",
-            AGENTS,
-            [search, status, capability],
-            AgentOptions {
-                agent: None,
-                options,
-            },
-        ),
+        } => {
+            common = CommonFilters {
+                search,
+                status,
+                capability,
+            };
+            ("agents", AGENTS, without_agent(options))
+        }
         ListCommand::Tasks {
             user,
             status,
             capability,
             options,
             ..
-        } => ("tasks", TASKS, [user, status, capability], options),
-        ListCommand::Failures { options, .. } => {
-            ("failures", FAILURES, [None, None, None], options)
+        } => {
+            common = CommonFilters {
+                search: user,
+                status,
+                capability,
+            };
+            ("tasks", TASKS, options)
         }
-        ListCommand::Rules(options) => (
-            "rules",
-            rules::COLUMNS,
-            [None, None, None],
-            AgentOptions {
-                agent: None,
-                options,
-            },
-        ),
+        ListCommand::Failures { options, .. } => ("failures", FAILURES, options),
+        ListCommand::Rules(options) => ("rules", rules::COLUMNS, without_agent(options)),
         ListCommand::Schedules {
             search,
             status,
             options,
-        } => (
-            "schedules",
-            schedules::COLUMNS,
-            [search, status, None],
-            options,
-        ),
+        } => {
+            common.search = search;
+            common.status = status;
+            ("schedules", schedules::COLUMNS, options)
+        }
         ListCommand::Connections { search, options } => {
-            ("connections", CONNECTIONS, [search, None, None], options)
+            common.search = search;
+            ("connections", CONNECTIONS, options)
         }
         ListCommand::Messages { status, options } => {
-            ("messages", MESSAGES, [None, status, None], options)
+            common.status = status;
+            ("messages", MESSAGES, options)
         }
-        ListCommand::Instances { search, options } => (
-            "instances",
-            INSTANCES,
-            [search, None, None],
-            AgentOptions {
-                agent: None,
-                options,
-            },
-        ),
-        ListCommand::Storage(options) => (
-            "storage",
-            STORAGE,
-            [None, None, None],
-            AgentOptions {
-                agent: None,
-                options,
-            },
-        ),
-        ListCommand::Keys(options) => ("keys", KEYS, [None, None, None], options),
+        ListCommand::Instances { search, options } => {
+            common.search = search;
+            ("instances", INSTANCES, without_agent(options))
+        }
+        ListCommand::Storage(options) => ("storage", STORAGE, without_agent(options)),
+        ListCommand::Keys(options) => ("keys", KEYS, options),
     };
 
+    let status = common
+        .status
+        .map(|status| status.trim().to_lowercase().replace(['-', ' '], "_"));
     let filters = [
-        ("q", search),
-        (
-            "status",
-            status.map(|status| status.trim().to_lowercase().replace(['-', ' '], "_")),
-        ),
-        ("capability", capability),
+        ("q", common.search),
+        ("status", status),
+        ("capability", common.capability),
     ];
     let filters: String = filters
         .iter()
-        .chain(&selected)
+        .chain(&task_filters)
         .map(|(name, value)| parameter(name, value.as_deref()))
         .collect();
     show(name, columns, filters, options).await
 }
 
-/// Prints the list at this path below `/api/v1/admin`.
+/// Prints the list at `path`, which is relative to `/api/v1/admin`.
 pub(crate) async fn show(
     path: &str,
     columns: &[Column],
@@ -503,11 +513,11 @@ pub(crate) async fn show(
     }
 
     if has_more {
-        let is_by_age = !matches!(
+        let is_sorted_by_age = !matches!(
             path,
             "instances" | "storage" | "rules" | "schedules" | "failures"
         );
-        let which = if is_by_age { "newest" } else { "first" };
+        let which = if is_sorted_by_age { "newest" } else { "first" };
         output::note(&format!(
             "Showing the {which} {limit}. Use --limit N or --all to show more."
         ));

@@ -1,5 +1,5 @@
-//! `muster top`: the fleet's totals, queues and stuck tasks, redrawn in a terminal and printed once
-//! elsewhere.
+//! `muster top`: an overview of the server's totals, queues and stuck tasks. The overview is
+//! redrawn periodically in a terminal, and printed once if the output is redirected.
 
 use std::io::IsTerminal;
 use std::time::Duration;
@@ -14,7 +14,8 @@ use crate::cli::common::output::Column;
 use crate::cli::common::output::Format::{Age, Text};
 use crate::cli::{RunError, Server, asked_to_stop, print};
 
-/// Rows of each table, so that everything fits into 24 lines.
+/// The maximum number of rows in each table, which keeps the overview short enough for a small
+/// terminal.
 const ROWS: usize = 5;
 const QUEUES_MAX: usize = 1_000;
 const CLEAR_SCREEN: &str = "\x1b[H\x1b[J";
@@ -54,24 +55,28 @@ pub(crate) async fn run(arguments: TopArguments) -> Result<(), RunError> {
         return Ok(());
     }
 
-    let first = screen(&client).await?;
+    let first_screen = screen(&client).await?;
     if arguments.once || !std::io::stdout().is_terminal() {
-        print(&first);
+        print(&first_screen);
         return Ok(());
     }
 
     tokio::select! {
-        ended = Box::pin(redraw(&client, first, arguments.interval)) => ended,
+        result = Box::pin(redraw(&client, first_screen, arguments.interval)) => result,
         () = asked_to_stop() => Ok(()),
     }
 }
 
-async fn redraw(client: &HttpClient, mut shown: String, interval: u64) -> Result<(), RunError> {
+async fn redraw(
+    client: &HttpClient,
+    mut current_screen: String,
+    interval: u64,
+) -> Result<(), RunError> {
     while output::write(&format!(
-        "{CLEAR_SCREEN}{shown}\n\nUpdated every {interval}s; Ctrl-C exits.\n"
+        "{CLEAR_SCREEN}{current_screen}\n\nUpdated every {interval}s; Ctrl-C exits.\n"
     )) {
         tokio::time::sleep(Duration::from_secs(interval)).await;
-        shown = match screen(client).await {
+        current_screen = match screen(client).await {
             Err(error) if error.is_transient() => output::printable(&format!("{error}; retrying")),
             screen => screen?,
         };
@@ -79,7 +84,7 @@ async fn redraw(client: &HttpClient, mut shown: String, interval: u64) -> Result
     Ok(())
 }
 
-/// The totals, and the queues with the longest first.
+/// Fetches the server's totals and its queues. The longest queue comes first.
 async fn snapshot(client: &HttpClient) -> Result<(Value, Listing), RequestError> {
     let totals = client.envelope("/api/v1/admin/overview").await?["data"].take();
     let mut queues = lists::fetch(client, "queues", "", QUEUES_MAX).await?;
@@ -130,11 +135,11 @@ async fn screen(client: &HttpClient) -> Result<String, RequestError> {
         ));
     }
 
-    for (figure, filter) in [
+    for (total_name, filter) in [
         ("tasks_stuck", "&status=stuck"),
         ("tasks_parked", "&status=parked"),
     ] {
-        if count(figure) > 0 {
+        if count(total_name) > 0 {
             let tasks = lists::fetch(client, "tasks", filter, ROWS).await?;
             lines.push(format!(
                 "\n{}",

@@ -1,4 +1,4 @@
-//! What to do about a failed request. It is printed below the server's own message.
+//! Suggests how to fix a failed request. The advice is printed below the server's error message.
 
 use muster_agents::http_client::{NOT_MUSTER, RequestError};
 

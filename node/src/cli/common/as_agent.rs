@@ -1,4 +1,5 @@
-//! The connection of the commands that act as the agent of `MUSTER_CLIENT_KEY`.
+//! Builds the HTTP client for commands that act as an agent. These commands authenticate with the
+//! agent key in `MUSTER_CLIENT_KEY`, and have no `--token` flag.
 
 use std::path::{Path, PathBuf};
 
@@ -30,7 +31,8 @@ pub(crate) fn as_client(url: Option<String>, ca: Option<&Path>) -> Result<HttpCl
     Ok(HttpClient::new(&url, bare_token(key), roots(&url, ca)?).waiting())
 }
 
-/// Replaces the usual advice, which is about `--token`.
+/// Adds advice about `MUSTER_CLIENT_KEY` to an error. This replaces the default advice, which
+/// refers to `--token`.
 pub(crate) fn with_advice(error: RequestError) -> RunError {
     let advice = match &error {
         RequestError::Refused {

@@ -8,16 +8,19 @@ use muster_protocol::base::charset;
 use muster_protocol::tasks::record::tags::Tags;
 use serde_json::{Map, Value};
 
-/// Joins the lists of a repeated option such as `--tag a=1,b=2 --tag c=3`.
+/// Parses and merges the tags of a repeated option, such as `--tag a=1,b=2 --tag c=3`.
 pub(crate) fn tags_of(
     option: &'static str,
     lists: &[String],
 ) -> Result<Map<String, Value>, String> {
-    let mut all = Map::new();
+    let mut merged_tags = Map::new();
     for list in lists {
         let tags = Tags::parse(list, option).map_err(|refusal| refusal.sentence().to_owned())?;
         for (name, value) in tags.iter() {
-            if all.insert(name.to_owned(), Value::from(value)).is_some() {
+            if merged_tags
+                .insert(name.to_owned(), Value::from(value))
+                .is_some()
+            {
                 return Err(format!(
                     "{option}: the same name appears twice. Specify each name only once."
                 ));
@@ -25,17 +28,19 @@ pub(crate) fn tags_of(
         }
     }
 
-    Ok(all)
+    Ok(merged_tags)
 }
 
 pub(crate) fn amount(text: &str) -> Result<Amount, InvalidAmount> {
     Amount::parse(text.trim())
 }
 
+/// Parses JSON, ignoring a leading byte order mark.
 pub(crate) fn json(text: &str) -> Result<Value, serde_json::Error> {
     serde_json::from_str(charset::without_mark(text))
 }
 
+/// Reads all of `source` as text, and detects the encoding. Fails if the data looks binary.
 pub(crate) fn read_text(mut source: impl Read) -> io::Result<String> {
     let mut bytes = Vec::new();
     source.read_to_end(&mut bytes)?;
@@ -48,7 +53,7 @@ pub(crate) fn read_text(mut source: impl Read) -> io::Result<String> {
     Ok(text)
 }
 
-/// The text of an argument, or standard input if it is `-`.
+/// Returns the argument itself, or the contents of standard input if the argument is `-`.
 pub(crate) fn text_or_stdin(text: &str) -> io::Result<String> {
     if text == "-" {
         read_text(io::stdin())

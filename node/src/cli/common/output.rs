@@ -6,52 +6,56 @@ use comfy_table::{ColumnConstraint, Table, presets};
 use muster_protocol::base::time::Timestamp;
 use serde_json::Value;
 
-/// Characters of a table cell; `--json` has the whole value.
+/// The maximum number of characters in a table cell. `--json` prints the full value.
 const CELL_CHARS_MAX: usize = 60;
-/// The same in ever narrower terminals.
+/// Smaller limits for a cell, which are tried in order if the table is wider than the terminal.
 const NARROWER_CELLS: [usize; 3] = [40, 28, 18];
 const GAP: u16 = 2;
 
-/// A heading, a JSON pointer into the row, and how to show that value.
+/// A table column: its heading, a JSON pointer to its value in a row, and the value's format.
 pub type Column = (&'static str, &'static str, Format);
 
 #[derive(Clone, Copy)]
 pub enum Format {
     Text,
-    /// A timestamp, as the time since then.
+    /// Shows a timestamp as the time that has passed since then.
     Age,
     With(fn(&Value) -> String),
 }
 
-/// Control characters, and the bidirectional overrides that would reorder the rest of a line.
+/// Returns whether `c` is a control character, a Unicode line separator, or a bidirectional
+/// override that would reorder the rest of a line.
 fn is_unsafe(c: char) -> bool {
     c.is_control() || matches!(c, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
 }
 
-/// Escapes unsafe characters in JSON's notation, so it does not change the value of a JSON text.
-fn escape(text: &str, keep: &[char]) -> String {
-    let mut out = String::with_capacity(text.len());
+/// Escapes the unsafe characters that are not in `allowed`. The escapes use JSON's notation, so a
+/// JSON document keeps its value.
+fn escape(text: &str, allowed: &[char]) -> String {
+    let mut escaped = String::with_capacity(text.len());
     for c in text.chars() {
-        if is_unsafe(c) && !keep.contains(&c) {
-            out.push_str(&format!("\\u{:04x}", u32::from(c)));
+        if is_unsafe(c) && !allowed.contains(&c) {
+            escaped.push_str(&format!("\\u{:04x}", u32::from(c)));
         } else {
-            out.push(c);
+            escaped.push(c);
         }
     }
-    out
+    escaped
 }
 
-/// Text with its line feeds and tabs, and no other control character.
+/// Makes text safe to print in a terminal. Line feeds and tabs stay, carriage returns are removed,
+/// and other control characters are escaped.
 pub fn printable(text: &str) -> String {
     escape(&text.replace('\r', ""), &['\n', '\t'])
 }
 
 /// Writes a line to standard error, which keeps standard output usable in a pipe.
 pub fn note(text: &str) {
-    let _closed = writeln!(std::io::stderr(), "{}", printable(text));
+    let _ = writeln!(std::io::stderr(), "{}", printable(text));
 }
 
-/// Writes to standard output at once. Returns false if the reader has gone.
+/// Writes to standard output and flushes it. Returns false if the write fails, which usually means
+/// that the pipe was closed.
 pub fn write(text: &str) -> bool {
     let mut out = std::io::stdout().lock();
     out.write_all(text.as_bytes())
@@ -63,6 +67,7 @@ pub fn json_array(rows: Vec<Value>) -> String {
     printable(&format!("{:#}", Value::Array(rows)))
 }
 
+/// Formats a JSON value for a person to read. Null and an empty array become `-`.
 pub fn text(value: &Value) -> String {
     match value {
         Value::Null => "-".into(),
@@ -90,37 +95,34 @@ pub fn duration(ms: i64) -> String {
 
 fn cell(row: &Value, (_, pointer, format): &Column, now: Timestamp, chars_max: usize) -> String {
     let value = row.pointer(pointer).unwrap_or(&Value::Null);
-    let mut shown = match format {
+    let mut cell_text = match format {
         Format::Text => text(value),
         Format::Age => {
             timestamp(value).map_or_else(|| text(value), |then| duration(now.ms_since(then)))
         }
-        Format::With(show) => show(value),
+        Format::With(format_value) => format_value(value),
     };
 
-    // Other commands need the whole of an id.
-    if let Some((end, _)) = shown
-        .char_indices()
-        .nth(chars_max)
-        .filter(|_| !pointer.ends_with("id"))
-    {
-        shown.replace_range(end.., "…");
+    // Ids are never truncated, because users copy them into other commands.
+    let is_id = pointer.ends_with("id");
+    if !is_id && let Some((end, _)) = cell_text.char_indices().nth(chars_max) {
+        cell_text.replace_range(end.., "…");
     }
 
-    escape(&shown, &[])
+    escape(&cell_text, &[])
 }
 
-/// One line per row and no borders, so that `grep` and `cut` work on it.
+/// Formats a table with one line per row and no borders, so that `grep` and `cut` work on it.
 ///
-/// A terminal gets shorter cells, and then fewer columns, until the table fits. The first two and
-/// the last stay.
+/// If the table is wider than the terminal, the cells are shortened, and then columns are hidden
+/// until the table fits. The first two columns and the last column are never hidden.
 pub fn table(columns: &[Column], rows: &[Value], now: Timestamp) -> String {
-    let size = rustix::termios::tcgetwinsize(std::io::stdout())
+    let terminal_size = rustix::termios::tcgetwinsize(std::io::stdout())
         .ok()
-        .filter(|size| size.ws_col > 0);
+        .filter(|terminal_size| terminal_size.ws_col > 0);
     let fits = |widths: &[u16]| {
-        size.is_none_or(|size| {
-            widths.iter().map(|width| width + GAP).sum::<u16>() - GAP <= size.ws_col
+        terminal_size.is_none_or(|terminal_size| {
+            widths.iter().map(|width| width + GAP).sum::<u16>() - GAP <= terminal_size.ws_col
         })
     };
 
@@ -134,9 +136,9 @@ pub fn table(columns: &[Column], rows: &[Value], now: Timestamp) -> String {
 
     let mut widths = table.column_max_content_widths();
     while !fits(&widths) && widths.len() > 3 {
-        let place = widths.len() - 2;
-        widths.remove(place);
-        if let Some(column) = table.column_mut(place) {
+        let index = widths.len() - 2;
+        widths.remove(index);
+        if let Some(column) = table.column_mut(index) {
             column.set_constraint(ColumnConstraint::Hidden);
         }
     }

@@ -17,9 +17,10 @@ use crate::typed_answer::read_answer;
 /// A CI job's input may be a pipe that stays open although nothing ever writes to it.
 const PIPE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Standard input is read from the first question on.
+/// The lines of standard input. Reading starts when the first question is asked.
 static LINES: LazyLock<Mutex<mpsc::Receiver<String>>> = LazyLock::new(|| Mutex::new(read_lines()));
 
+/// Where the answers to the demo's questions come from.
 #[derive(Clone, Copy, PartialEq)]
 pub enum Answers {
     AlwaysYes,
@@ -37,8 +38,8 @@ impl Answers {
         }
     }
 
-    /// Returns `None` if the terminal's input has ended. The user can then still answer in the
-    /// console.
+    /// Asks a question and returns the answer. Returns `None` if the terminal's input has ended, in
+    /// which case the user can still answer in the web console.
     pub async fn ask(self, question: &Value) -> Option<Value> {
         let prompt = format!("     {} [y/n] ", text(&question["prompt"]));
         match self {
@@ -56,6 +57,7 @@ impl Answers {
         Some(true.into())
     }
 
+    /// Prompts until a line is a valid answer. Returns `None` at the end of the input.
     async fn read(self, question: &Value, prompt: &str) -> Option<Value> {
         let mut lines = LINES.lock().await;
         loop {

@@ -7,7 +7,7 @@ use muster_agents::{
 };
 use serde::{Deserialize, Serialize};
 
-/// Where one of its instances is.
+/// The URL path of the board instance that the demo links to.
 pub const PATH: &str = "/agents/board/demo";
 
 #[derive(Clone, Default, Serialize, Deserialize)]
@@ -34,7 +34,7 @@ impl Agent for Board {
         out: &Stream,
     ) -> Result<Value> {
         match method {
-            "add" => context.update(|shared| shared.count = shared.count.saturating_add(1))?,
+            "add" => context.update(|state| state.count = state.count.saturating_add(1))?,
             "read" => {
                 let Shared { note, count } = &*context.state();
                 for word in
@@ -51,7 +51,8 @@ impl Agent for Board {
     }
 }
 
-/// Hosts it over a socket, as any other process would.
+/// Starts a host for the `Board` class. The host connects over a socket, as a separate process
+/// would.
 pub async fn host(url: &str, key: &str) -> Result<Running> {
     Host::new(url, key)?
         .class("Board", |_name| Board)

@@ -1,5 +1,6 @@
-//! `muster demo --fleet`: a small fleet streams over three protocols while a hirer watches, and
-//! commands to try follow.
+//! `muster demo --fleet`: registers a few agents, and hires one of them. The hired agent streams
+//! its answer over three protocols while the hiring user reads the stream. The demo then prints
+//! commands for the viewer to try.
 
 use http::Method;
 use muster_agents::http_client::HttpClient;
@@ -20,23 +21,35 @@ struct Agent {
     channel: Join,
 }
 
-/// Tells the story. Unless `exit` is set, it then prints commands to paste and never returns.
-pub async fn tell(node: &Node, operator: &str, exit: bool) -> Result<(), RunError> {
-    let (fleet, board, lines) = story(node, operator).await?;
+/// The state that remains after the scenario. Dropping it disconnects the agents and the host.
+struct RunningFleet {
+    fleet: Vec<Agent>,
+    board: muster_agents::Running,
+    sample_commands: String,
+}
+
+/// Runs the scenario. Unless `exit` is set, the function then prints sample commands and never
+/// returns.
+pub async fn tell(node: &Node, operator_token: &str, exit: bool) -> Result<(), RunError> {
+    let RunningFleet {
+        fleet,
+        board,
+        sample_commands,
+    } = story(node, operator_token).await?;
     if !exit {
         say(&format!(
             "\nOpen this hosted agent in two browser windows to see its shared state: {}{}",
             node.url,
             board::PATH
         ));
-        say(&lines);
+        say(&sample_commands);
         say(&format!(
-            "\nConsole: {}\nSign in with the operator token: {operator}",
+            "\nConsole: {}\nSign in with the operator token: {operator_token}",
             node.console_url()
         ));
 
         say(&format!(
-            "To monitor the node in a terminal, run: muster top --url {} --token {operator}",
+            "To monitor the node in a terminal, run: muster top --url {} --token {operator_token}",
             node.url
         ));
         say(&format!("\n{STAYS}"));
@@ -47,13 +60,13 @@ pub async fn tell(node: &Node, operator: &str, exit: bool) -> Result<(), RunErro
     Ok(())
 }
 
-/// Gives the fleet and a host, which stay as long as they are held, and the lines to paste.
-async fn story(
-    node: &Node,
-    operator: &str,
-) -> Result<(Vec<Agent>, muster_agents::Running, String), RunError> {
+async fn story(node: &Node, operator_token: &str) -> Result<RunningFleet, RunError> {
     let address = node.address.to_string();
-    let admin = HttpClient::new(&node.url, Some(operator.to_owned()), RootCertStore::empty());
+    let admin = HttpClient::new(
+        &node.url,
+        Some(operator_token.to_owned()),
+        RootCertStore::empty(),
+    );
 
     let (user_id, token) = new_user(&admin, "Ada").await?;
     let ada = admin.with_token(&token);
@@ -97,31 +110,36 @@ async fn story(
             Some(&hire),
         )
         .await?;
-    let task = text(&hired, "/task/id")?;
-    say(&format!("\nAda hires the {}: task {task}", poet.name));
+    let task_id = text(&hired, "/task/id")?;
+    say(&format!("\nAda hires the {}: task {task_id}", poet.name));
     say(
         "The Poet streams its answer over WebSocket, REST and MCP. Ada receives it as one stream:\n",
     );
-    watch_answer(&ada, poet, &task).await?;
+    watch_answer(&ada, poet, &task_id).await?;
 
     let coder = &fleet[1];
     let body = json!({ "provider_agent_id": coder.id, "capability": "code", "input": { "prompt": "yours" } });
-    let open = admin
+    let open_task = admin
         .with_token(&client_key)
         .send(Method::POST, "/api/v1/tasks", Some(&body))
         .await?;
     let lines = Lines {
         address: &address,
         user_token: &token,
-        task: &text(&open, "/id")?,
+        task: &text(&open_task, "/id")?,
         provider_id: &coder.id,
         provider_key: &coder.key,
     };
-    let lines = lines.to_string();
+    let sample_commands = lines.to_string();
+
     let board = board::host(&node.url, &client_key)
         .await
         .map_err(|error| error.to_string())?;
-    Ok((fleet, board, lines))
+    Ok(RunningFleet {
+        fleet,
+        board,
+        sample_commands,
+    })
 }
 
 async fn show_presence(client: &HttpClient) -> Result<(), RunError> {
@@ -133,7 +151,7 @@ async fn show_presence(client: &HttpClient) -> Result<(), RunError> {
 
     for entry in entries.values() {
         let meta = &entry["metas"][0];
-        let can: Vec<&str> = meta["capabilities"]
+        let capabilities: Vec<&str> = meta["capabilities"]
             .as_array()
             .into_iter()
             .flatten()
@@ -143,7 +161,7 @@ async fn show_presence(client: &HttpClient) -> Result<(), RunError> {
         say(&format!(
             "  {:<14} can {:<14} asks {}  reputation {}",
             meta["name"].as_str().unwrap_or_default(),
-            can.join(", "),
+            capabilities.join(", "),
             meta["base_price"].as_str().unwrap_or_default(),
             meta["reputation"],
         ));
@@ -152,7 +170,7 @@ async fn show_presence(client: &HttpClient) -> Result<(), RunError> {
     Ok(())
 }
 
-/// The answer, in pieces: by which path each goes, and what it says.
+/// The chunks of the Poet's answer, as pairs of the protocol to send with and the content.
 const ANSWER: [(&str, &str); 12] = [
     ("channel", "Append "),
     ("REST", "only, "),
@@ -168,10 +186,10 @@ const ANSWER: [(&str, &str); 12] = [
     ("MCP", "lost.\n"),
 ];
 
-async fn watch_answer(hirer: &HttpClient, poet: &Agent, task: &str) -> Result<(), RunError> {
-    let mut stream = Join::open(hirer, "/socket/hirer", &format!("task_stream:{task}")).await?;
-    let (printed, mut counted) = mpsc::channel(1);
-    let watching = tokio::spawn(async move {
+async fn watch_answer(hirer: &HttpClient, poet: &Agent, task_id: &str) -> Result<(), RunError> {
+    let mut stream = Join::open(hirer, "/socket/hirer", &format!("task_stream:{task_id}")).await?;
+    let (seqs_sender, mut seqs_receiver) = mpsc::channel(1);
+    let reader = tokio::spawn(async move {
         let mut seqs = Vec::new();
         loop {
             match stream.next().await? {
@@ -191,34 +209,34 @@ async fn watch_answer(hirer: &HttpClient, poet: &Agent, task: &str) -> Result<()
             }
         }
 
-        // Only the demo itself waits for this.
-        let _told = printed.send(seqs).await;
+        // The receiver is gone only if the demo has already stopped.
+        let _ = seqs_sender.send(seqs).await;
         Ok(())
     });
 
     let rest = hirer.with_token(&poet.key);
-    for (path, content) in ANSWER {
-        let seq = match path {
+    for (protocol, content) in ANSWER {
+        let seq = match protocol {
             "channel" => {
-                let chunk = json!({ "task_id": task, "content": content, "kind": "chat" });
+                let chunk = json!({ "task_id": task_id, "content": content, "kind": "chat" });
                 poet.channel.push("task.stream_chunk", &chunk).await?["seq"].clone()
             }
             "REST" => {
                 let chunk = json!({ "content": content, "kind": "chat" });
                 rest.send(
                     Method::POST,
-                    &format!("/api/v1/tasks/{task}/chunk"),
+                    &format!("/api/v1/tasks/{task_id}/chunk"),
                     Some(&chunk),
                 )
                 .await?["seq"]
                     .clone()
             }
-            _ => emit_by_mcp(&rest, task, content).await?,
+            _ => emit_by_mcp(&rest, task_id, content).await?,
         };
 
         if !seq.is_u64() {
             return Err(format!(
-                "the demo expected a sequence number from {path}, but received {seq}"
+                "the demo expected a sequence number from {protocol}, but received {seq}"
             )
             .into());
         }
@@ -229,13 +247,13 @@ async fn watch_answer(hirer: &HttpClient, poet: &Agent, task: &str) -> Result<()
     let done = json!({ "output": { "lines": 3 } });
     rest.send(
         Method::PUT,
-        &format!("/api/v1/tasks/{task}/complete"),
+        &format!("/api/v1/tasks/{task_id}/complete"),
         Some(&done),
     )
     .await?;
 
-    watching.await??;
-    let seqs: Vec<u64> = counted.recv().await.unwrap_or_default();
+    reader.await??;
+    let seqs: Vec<u64> = seqs_receiver.recv().await.unwrap_or_default();
     let expected: Vec<u64> = (1..=ANSWER.len() as u64).collect();
     if seqs != expected {
         return Err(format!(
@@ -252,8 +270,9 @@ async fn watch_answer(hirer: &HttpClient, poet: &Agent, task: &str) -> Result<()
     Ok(())
 }
 
-/// One tool call in the current, session-less form of MCP.
-async fn emit_by_mcp(client: &HttpClient, task: &str, content: &str) -> Result<Value, RunError> {
+/// Writes a chunk with one MCP tool call, and returns the chunk's sequence number. This version of
+/// MCP needs no session.
+async fn emit_by_mcp(client: &HttpClient, task_id: &str, content: &str) -> Result<Value, RunError> {
     const VERSION: &str = "2026-07-28";
     let call = json!({
         "jsonrpc": "2.0",
@@ -261,7 +280,7 @@ async fn emit_by_mcp(client: &HttpClient, task: &str, content: &str) -> Result<V
         "method": "tools/call",
         "params": {
             "name": "task_emit_chunk",
-            "arguments": { "task_id": task, "content": content, "kind": "chat" },
+            "arguments": { "task_id": task_id, "content": content, "kind": "chat" },
             "_meta": {
                 "io.modelcontextprotocol/protocolVersion": VERSION,
                 "io.modelcontextprotocol/clientCapabilities": {},
@@ -279,13 +298,16 @@ async fn emit_by_mcp(client: &HttpClient, task: &str, content: &str) -> Result<V
     let (status, body) = client
         .send_with(Method::POST, "/mcp", &headers, Some(&call))
         .await?;
+
     let body = String::from_utf8_lossy(&body);
-    let answer = body
+    // The response is either plain JSON or a server-sent event stream whose last event has the
+    // result.
+    let response = body
         .lines()
         .filter_map(|line| line.strip_prefix("data:"))
         .next_back()
         .unwrap_or(&body);
-    let answer: Value = serde_json::from_str(answer.trim())
+    let response: Value = serde_json::from_str(response.trim())
         .map_err(|_| format!("the MCP endpoint returned the status {status}: {body}"))?;
-    Ok(answer["result"]["structuredContent"]["seq"].clone())
+    Ok(response["result"]["structuredContent"]["seq"].clone())
 }

@@ -13,27 +13,29 @@ use crate::cli::common::output::text;
 /// Fails unless the price moved once from the Planner into escrow, and once from escrow to `payee`.
 pub async fn verified_transfers(
     admin: &HttpClient,
-    task: &str,
+    task_id: &str,
     price: &str,
     payee: &str,
 ) -> Result<Vec<String>, RunError> {
-    let filter = lists::parameter("q", Some(task));
+    let filter = lists::parameter("q", Some(task_id));
     let entries = lists::fetch(admin, "ledger/transactions", &filter, usize::MAX)
         .await?
         .rows;
-    let found: Vec<String> = entries.iter().rev().map(transfer).collect();
+
+    let transfers: Vec<String> = entries.iter().rev().map(transfer).collect();
     let expected = [
         format!("{price} USD from Planner to escrow"),
         format!("{price} USD from escrow to {payee}"),
     ];
-    if found != expected {
+
+    if transfers != expected {
         return Err(format!(
-            "the demo expected the ledger entries {expected:?}, but found {found:?}"
+            "the demo expected the ledger entries {expected:?}, but found {transfers:?}"
         )
         .into());
     }
 
-    Ok(found)
+    Ok(transfers)
 }
 
 /// Describes an entry that moves money between two accounts. Any other entry is shown as JSON.
@@ -57,11 +59,10 @@ fn transfer(entry: &Value) -> String {
 
 fn account_name(posting: &Value) -> String {
     let account = &posting["account"];
-    text(
-        &account[if account["name"].is_null() {
-            "kind"
-        } else {
-            "name"
-        }],
-    )
+    let field = if account["name"].is_null() {
+        "kind"
+    } else {
+        "name"
+    };
+    text(&account[field])
 }

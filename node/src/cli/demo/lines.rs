@@ -1,8 +1,9 @@
-//! The example commands that the demo prints.
+//! The sample commands that `muster demo --fleet` prints for the viewer to try.
 
 use std::fmt;
 
-/// What the lines speak of: an open task between Ada's agent and the coder.
+/// The values that are inserted into the sample commands. They refer to an open task that the demo
+/// has assigned to its Coder agent.
 pub struct Lines<'a> {
     pub address: &'a str,
     pub user_token: &'a str,

@@ -1,5 +1,6 @@
-//! `muster demo`: starts a node in a fresh folder and tells one of two stories on it. Everything
-//! goes over real sockets, as for any client.
+//! `muster demo`: starts a node in a temporary folder, and runs one of two scripted scenarios on
+//! it. `story` is the default scenario, and `fleet` is the scenario of `--fleet`. Both use real
+//! sockets, like any other client.
 
 mod answers;
 mod board;
@@ -46,7 +47,8 @@ pub struct DemoArguments {
 }
 
 const STAYS: &str = "The node keeps running. Press Ctrl-C to stop it.";
-/// Shorter than the default, so that the takeover does not keep the viewer waiting.
+/// How long the node waits for a disconnected worker before it gives the task to another worker.
+/// The value is below the default, so that the viewer does not have to wait long.
 const GRACE_MS: u32 = 1_500;
 
 /// Notified when standard output is closed (`muster demo | head`), which ends the demo.
@@ -76,8 +78,9 @@ pub async fn run(arguments: DemoArguments) -> Result<(), RunError> {
     let environment = system_clock::environment();
     let suffix = hex(&environment.random::<6>());
     let folder = std::env::temp_dir().join(format!("muster-demo-{suffix}"));
-    let operator = format!("op_demo_{suffix}");
-    let node = Box::pin(start(&arguments.listen, folder.clone(), &operator)).await?;
+    let operator_token = format!("op_demo_{suffix}");
+    let node = Box::pin(start(&arguments.listen, folder.clone(), &operator_token)).await?;
+
     let story = async {
         if arguments.fleet {
             say(&format!(
@@ -85,30 +88,34 @@ pub async fn run(arguments: DemoArguments) -> Result<(), RunError> {
                 node.url,
                 folder.display()
             ));
-            return fleet::tell(&node, &operator, arguments.exit).await;
+            return fleet::tell(&node, &operator_token, arguments.exit).await;
         }
 
         say(&format!(
             "Console: {}\n",
             node.console_link(
-                Secret::presented(&operator).ok_or("the demo's operator token is invalid")?
+                Secret::presented(&operator_token).ok_or("the demo's operator token is invalid")?
             )
         ));
-        let admin = HttpClient::new(&node.url, Some(operator.clone()), RootCertStore::empty());
-        story::tell(&admin, &operator, arguments.exit).await
+        let admin = HttpClient::new(
+            &node.url,
+            Some(operator_token.clone()),
+            RootCertStore::empty(),
+        );
+        story::tell(&admin, &operator_token, arguments.exit).await
     };
 
-    let ended = tokio::select! {
-        ended = Box::pin(story) => ended,
+    let result = tokio::select! {
+        result = Box::pin(story) => result,
         () = cli::asked_to_stop() => Ok(()),
         () = STDOUT_CLOSED.notified() => Ok(()),
     };
     node.drain().await;
     std::fs::remove_dir_all(&folder)?;
-    ended
+    result
 }
 
-async fn start(listen: &str, folder: PathBuf, operator: &str) -> Result<Node, RunError> {
+async fn start(listen: &str, folder: PathBuf, operator_token: &str) -> Result<Node, RunError> {
     let mut config = Config::default();
     config.log.format = LogFormat::Text;
     config.log.level = "warn".into();
@@ -117,13 +124,14 @@ async fn start(listen: &str, folder: PathBuf, operator: &str) -> Result<Node, Ru
     config.drain.timeout_ms = 3_000;
     logging::start(&config.log)?;
     config.http.listen = free_address(listen)?;
-    Box::pin(run::start(config, Some(operator.to_owned()))).await
+    Box::pin(run::start(config, Some(operator_token.to_owned()))).await
 }
 
-/// The address, or the same with another port where that one is in use.
+/// Returns `listen` if the address is free. If the port is in use, returns the same host with port
+/// 0, so that the system picks a port.
 fn free_address(listen: &str) -> Result<String, RunError> {
     match std::net::TcpListener::bind(listen) {
-        Ok(_free) => Ok(listen.to_owned()),
+        Ok(_) => Ok(listen.to_owned()),
         Err(error) if error.kind() == std::io::ErrorKind::AddrInUse => {
             let host = listen.rsplit_once(':').map_or(listen, |(host, _)| host);
             Ok(format!("{host}:0"))
@@ -132,6 +140,7 @@ fn free_address(listen: &str) -> Result<String, RunError> {
     }
 }
 
+/// Returns the string at the JSON pointer `path` of a response.
 fn text(value: &Value, path: &str) -> Result<String, RunError> {
     let found = value.pointer(path).and_then(Value::as_str);
     Ok(found
@@ -139,18 +148,13 @@ fn text(value: &Value, path: &str) -> Result<String, RunError> {
         .to_owned())
 }
 
-/// Creates a user; gives their id and token.
+/// Creates a user, and returns the user's id and token.
 async fn new_user(admin: &HttpClient, name: &str) -> Result<(String, String), RunError> {
-    let id = text(
-        &admin
-            .send(
-                Method::POST,
-                "/api/v1/admin/users",
-                Some(&json!({ "name": name })),
-            )
-            .await?,
-        "/id",
-    )?;
+    let body = json!({ "name": name });
+    let user = admin
+        .send(Method::POST, "/api/v1/admin/users", Some(&body))
+        .await?;
+    let id = text(&user, "/id")?;
 
     let issued = admin
         .send(
@@ -162,13 +166,14 @@ async fn new_user(admin: &HttpClient, name: &str) -> Result<(String, String), Ru
     Ok((id, text(&issued, "/token")?))
 }
 
-/// Registers an agent; gives its id and key.
+/// Registers an agent, and returns the agent's id and key. If `has_owner` is true, the agent
+/// belongs to the user of `client`.
 async fn register(
     client: &HttpClient,
     name: &str,
     slug: &str,
     capabilities: &[&str],
-    owned: bool,
+    has_owner: bool,
 ) -> Result<(String, String), RunError> {
     let agent = json!({
         "name": name,
@@ -178,7 +183,7 @@ async fn register(
         "base_price": "0.25",
     });
 
-    let path = if owned {
+    let path = if has_owner {
         "/api/v1/agents"
     } else {
         "/api/v1/agents/register"

@@ -1,6 +1,7 @@
-//! The default demo: one agent discovers and hires another, the hired worker is killed, a second
-//! worker finishes, the user approves, and the price is paid once. Each printed line reports
-//! something that the node has sent.
+//! The default demo. A Planner agent discovers and hires a Writer agent. The demo kills the
+//! Writer's worker process, and a second worker finishes the task. The user then approves the
+//! result, and the Writer is paid exactly once. The printed lines report events that the node
+//! really sent.
 
 use std::time::Duration;
 
@@ -61,7 +62,8 @@ impl Agent {
     }
 }
 
-/// Prints the parts of the Planner's stream, and remembers enough of them to check the outcome.
+/// Prints the parts of the Planner's stream, and records what happened so that the outcome can be
+/// checked.
 struct Narrator {
     task: TaskHandle,
     answers: Answers,
@@ -69,16 +71,19 @@ struct Narrator {
     writer: Agent,
     /// The Writer's current worker process.
     worker: Process,
+    /// The background task that prompts the user for approval.
     asking: Option<JoinHandle<Option<()>>>,
     seen: Seen,
 }
 
+/// What the narrator has observed in the stream so far.
 #[derive(Default)]
 struct Seen {
     price: String,
     /// The id of the Writer's task.
     hired_task: String,
-    /// The pieces of text that no restart has discarded, with their sequence numbers.
+    /// The pieces of the article, with their sequence numbers. When the second worker restarts the
+    /// stream, the pieces of the unfinished sentence are removed.
     pieces: Vec<(u64, String)>,
     was_killed: bool,
     was_taken_over: bool,
@@ -96,31 +101,35 @@ impl Seen {
 
 /// Runs the demo. In a terminal, it then keeps the workers running and never returns, unless `exit`
 /// is set.
-pub async fn tell(admin: &HttpClient, operator: &str, exit: bool) -> Result<(), RunError> {
+pub async fn tell(admin: &HttpClient, operator_token: &str, exit: bool) -> Result<(), RunError> {
     let publisher = admin.with_token(&new_user(admin, "Publisher").await?.1);
     let studio = admin.with_token(&new_user(admin, "Studio").await?.1);
-    let you = Agent::new(&publisher, "You", &[]).await?.client;
+    let user_client = Agent::new(&publisher, "You", &[]).await?.client;
     let planner = Agent::new(&publisher, "Planner", &[PLAN]).await?;
     let writer = Agent::new(&studio, "Writer", &[WRITE]).await?;
+
     let deposit = json!({ "agent_id": planner.id, "amount": FUNDS });
     admin
         .send(Method::POST, "/api/v1/admin/ledger/credit", Some(&deposit))
         .await?;
+
     let _planner_worker = planner.start_worker(PLANNER)?;
     let worker = writer.start_worker(WORKER_A)?;
-    wait_until_online(&you, PLAN).await?;
-    wait_until_online(&you, WRITE).await?;
+    wait_until_online(&user_client, PLAN).await?;
+    wait_until_online(&user_client, WRITE).await?;
 
     say(&format!(
         "You ask the Planner, an agent with {FUNDS} USD, for an article about the tides."
     ));
     say("The article is scripted. The processes, signatures and ledger are real.\n");
-    let task = you.submit(PLAN, REQUEST).await?;
+
+    let task = user_client.submit(PLAN, REQUEST).await?;
     let answers = if exit {
         Answers::AlwaysYes
     } else {
         Answers::from_stdin()
     };
+
     let mut narrator = Narrator {
         task,
         answers,
@@ -131,10 +140,11 @@ pub async fn tell(admin: &HttpClient, operator: &str, exit: bool) -> Result<(), 
         seen: Seen::default(),
     };
     Box::pin(narrator.follow(admin)).await?;
+
     if answers == Answers::Terminal {
         say("Open the console link to see each task's timeline, or run this command:");
         say(&format!(
-            "{INDENT}muster top --url {} --token {operator}\n{STAYS}",
+            "{INDENT}muster top --url {} --token {operator_token}\n{STAYS}",
             admin.url()
         ));
         std::future::pending::<()>().await;
@@ -164,10 +174,10 @@ impl Narrator {
             match Box::pin(parts.next()).await {
                 Ok(Some(part)) => Box::pin(self.show(&part)).await?,
                 Ok(None) => break,
-                // A rejection fails the task, but it is an expected ending of the demo.
+                // A rejection fails the task, but it is an expected outcome of the demo.
                 Err(_) if self.seen.was_rejected => break,
-                // The user may have cancelled the task in the console, and still wants to look
-                // around.
+                // The user may have cancelled the task in the console. The demo keeps running so
+                // that they can look around.
                 Err(error) if self.answers == Answers::Terminal => {
                     say(&format!("\nThe task ended early: {error}"));
                     return Ok(());
@@ -215,7 +225,8 @@ impl Narrator {
                 ))));
             }
             "answer" => {
-                // After an answer in the console, the prompt in the terminal is still open.
+                // If the user answered in the console, the prompt in the terminal is still waiting
+                // and must be stopped.
                 if let Some(asking) = self.asking.take() {
                     asking.abort();
                 }
@@ -230,19 +241,19 @@ impl Narrator {
 
     fn show_text(&mut self, part: &Value) -> Result<(), RunError> {
         let piece = text(&part["text"]);
-        if self
+        let starts_new_line = self
             .seen
             .pieces
             .last()
-            .is_none_or(|(_, last)| last.ends_with('\n'))
-        {
+            .is_none_or(|(_, last)| last.ends_with('\n'));
+        if starts_new_line {
             say_token(INDENT);
         }
 
         say_token(&piece);
-        self.seen
-            .pieces
-            .push((part["seq"].as_u64().unwrap_or_default(), piece));
+        let seq = part["seq"].as_u64().unwrap_or_default();
+        self.seen.pieces.push((seq, piece));
+
         if !self.seen.was_killed && self.seen.article().ends_with(LAST_WORD_OF_A) {
             let pid = self.worker.id();
             // This assignment drops worker A, which kills it.
@@ -259,11 +270,12 @@ impl Narrator {
     fn show_takeover(&mut self, restart: &Value) -> Result<(), RunError> {
         let keep_seq = restart["keep_seq"].as_u64().unwrap_or_default();
         self.seen.pieces.retain(|(seq, _)| *seq <= keep_seq);
-        let kept = self.seen.article();
-        if kept != ARTICLE[0] {
+
+        let remaining_text = self.seen.article();
+        if remaining_text != ARTICLE[0] {
             return Err(format!(
                 "the demo expected the stream to keep the article's first sentence after worker A was \
-                 killed. Instead, the stream contains {kept:?}"
+                 killed. Instead, the stream contains {remaining_text:?}"
             )
             .into());
         }
@@ -282,7 +294,7 @@ impl Narrator {
             .into());
         }
 
-        let (payee, ending) = if self.seen.was_rejected {
+        let (payee, outcome_message) = if self.seen.was_rejected {
             (
                 "Planner",
                 "8. You rejected the article. The ledger shows that the Planner was refunded:",
@@ -302,15 +314,15 @@ impl Narrator {
         ))
         .await?;
 
-        say(ending);
+        say(outcome_message);
         for transfer in transfers {
             say(&format!("{INDENT}{transfer}"));
         }
 
-        let planner = Box::pin(self.planner.client.balance()).await?.available;
-        let writer = Box::pin(self.writer.client.balance()).await?.available;
+        let planner_balance = Box::pin(self.planner.client.balance()).await?.available;
+        let writer_balance = Box::pin(self.writer.client.balance()).await?.available;
         say(&format!(
-            "   The Planner now has {planner} USD, and the Writer has {writer} USD."
+            "   The Planner now has {planner_balance} USD, and the Writer has {writer_balance} USD."
         ));
         Ok(())
     }
@@ -318,6 +330,6 @@ impl Narrator {
 
 async fn ask(task: TaskHandle, question: Value, answers: Answers) -> Option<()> {
     let value = answers.ask(&question).await?;
-    // The question may have been answered in the console.
+    // An error is ignored, because the user may already have answered in the console.
     task.answer(&text(&question["id"]), value).await.ok()
 }

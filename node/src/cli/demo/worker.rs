@@ -20,8 +20,8 @@ pub const ARTICLE: [&str; 2] = [
     "The Moon's gravity stretches the oceans into two bulges.\n",
     "The Earth turns through both, so most coasts get two high tides a day.\n",
 ];
-/// Worker A stops after this word of the second sentence, so it cannot finish before a slow machine
-/// kills it.
+/// Worker A stalls after this word of the second sentence. Otherwise it might finish the article on
+/// a slow machine before the demo kills it.
 pub const LAST_WORD_OF_A: &str = "most ";
 const OFFER: &str = "2";
 const WORD_EVERY: Duration = Duration::from_millis(110);
@@ -52,26 +52,27 @@ impl Process {
 
 impl Drop for Process {
     fn drop(&mut self) {
-        let _ended = self.0.kill().and_then(|()| self.0.wait());
+        let _ = self.0.kill().and_then(|()| self.0.wait());
     }
 }
 
 /// Serves tasks until the demo exits, which closes this process's standard input.
 pub async fn run(name: &str) -> Result<(), RunError> {
-    let (open, closed) = oneshot::channel();
-    std::thread::spawn(move || open.send(std::io::read_to_string(std::io::stdin())));
+    let (stdin_closed_sender, stdin_closed) = oneshot::channel();
+    std::thread::spawn(move || stdin_closed_sender.send(std::io::read_to_string(std::io::stdin())));
+
     let worker = Worker::from_env()?.name(name).log(|_| ());
     let worker = if name == PLANNER {
         worker.task(PLAN, 4, |task| Box::pin(plan(task)))
     } else {
         let stalls = name == WORKER_A;
-        let terms = HandlerOptions::slots(4).price("4").floor("2.50");
-        worker.task_with(WRITE, terms, move |task| Box::pin(write(task, stalls)))
+        let options = HandlerOptions::slots(4).price("4").floor("2.50");
+        worker.task_with(WRITE, options, move |task| Box::pin(write(task, stalls)))
     };
 
     tokio::select! {
-        served = Box::pin(worker.serve(std::future::pending())) => Ok(served?),
-        _ = closed => Ok(()),
+        result = Box::pin(worker.serve(std::future::pending())) => Ok(result?),
+        _ = stdin_closed => Ok(()),
     }
 }
 
@@ -94,7 +95,8 @@ async fn plan(task: Task) -> muster_agents::Result<Value> {
     task.call_to(&deal, task.text()).stream().await
 }
 
-/// Completing this task pays the Writer. Failing it refunds the Planner.
+/// The Writer's handler. If the task completes, the Writer is paid. If it fails, the Planner is
+/// refunded.
 async fn write(task: Task, stalls: bool) -> muster_agents::Result {
     task.step("first sentence", async || {
         stream_words(&task, ARTICLE[0], false).await

@@ -86,7 +86,10 @@ pub(crate) enum AgentCommand {
     },
 }
 
-/// Registration ignores an unknown token, but a user who passes one expects to own the agent.
+/// Fails if the user passed a token that the node does not recognize.
+///
+/// The registration endpoint ignores an unknown token and creates an agent without an owner, but a
+/// user who passes a token expects to own the agent.
 async fn check_token(server: &Server) -> Result<(), RunError> {
     if server.token.as_deref().and_then(config::given).is_none() {
         return Ok(());
@@ -97,17 +100,16 @@ async fn check_token(server: &Server) -> Result<(), RunError> {
         .send(Method::GET, "/api/v1/agents?limit=1", None)
         .await
     {
-        Err(unknown @ RequestError::Refused { status: 401, .. }) => {
-            // Older nodes list agents for their owners alone, and say so to the operator with 401,
-            // too.
-            let as_operator = client
+        Err(unauthorized @ RequestError::Refused { status: 401, .. }) => {
+            // Older nodes let only users list agents, and return 401 for the operator token too. An
+            // admin request shows whether the token is the operator's.
+            let admin_response = client
                 .send(Method::GET, "/api/v1/admin/users?limit=1", None)
                 .await;
-            as_operator
-                .map(|_users| ())
-                .map_err(|_not_the_operator| unknown.into())
+            admin_response.map(|_| ()).map_err(|_| unauthorized.into())
         }
-        // An agent's key, for one, which owns no agents.
+        // Any other rejection means that the token is known. It may be an agent key, for example,
+        // which cannot own agents.
         Ok(_) | Err(RequestError::Refused { .. }) => Ok(()),
         Err(error) => Err(error.into()),
     }

@@ -1,4 +1,4 @@
-//! `muster agreement verify`: checking an agreement without any server.
+//! `muster agreement verify`: verifies a signed price agreement offline.
 
 use std::io::Read;
 use std::path::Path;
@@ -7,24 +7,26 @@ use muster_platform::error::RunError;
 use muster_protocol::money::negotiation::agreement;
 use muster_protocol::signing::PublicKey;
 
-/// Bytes of a file that are read: an agreement has some KiB.
+/// The maximum number of bytes to read from the file. A real agreement is only a few KiB.
 const FILE_BYTES_MAX: u64 = 1_048_576;
 
 /// Verifies the agreement in a file and describes the checks that passed.
 pub fn verify(file: &Path, server_key: Option<&str>) -> Result<String, RunError> {
-    let pinned = server_key.map(PublicKey::parse).transpose();
-    let pinned = pinned
+    let pinned_key = server_key
+        .map(PublicKey::parse)
+        .transpose()
         .map_err(|refusal| format!("--server-key: {}", refusal.message.unwrap_or_default()))?;
     let text = read(file).map_err(|error| format!("{}: {error}", file.display()))?;
-    let holds = agreement::read(&text).and_then(|document| {
-        let holds = document.verify(pinned.as_ref())?;
+
+    let report = agreement::read(&text).and_then(|document| {
+        let passed_checks = document.verify(pinned_key.as_ref())?;
         Ok(format!(
             "agreement {} holds:\n- {}",
             document.id,
-            holds.join("\n- ")
+            passed_checks.join("\n- ")
         ))
     });
-    holds.map_err(|broken| format!("the agreement failed verification: {broken}").into())
+    report.map_err(|error| format!("the agreement failed verification: {error}").into())
 }
 
 fn read(file: &Path) -> std::io::Result<String> {

@@ -1,4 +1,4 @@
-//! `muster discover`: finds agents as another agent does.
+//! `muster discover`: searches for agents through the discovery API, with an agent key.
 
 use clap::Args;
 use muster_protocol::base::amount::Amount;

@@ -108,17 +108,18 @@ const CHANNELS: &[Column] = &[
     ("DISPUTE", "", With(dispute)),
 ];
 
+/// Formats the postings of a ledger entry. A posting is the change to one account's balance.
 fn postings(postings: &Value) -> String {
-    let shown = postings.as_array().into_iter().flatten().map(|posting| {
+    let descriptions = postings.as_array().into_iter().flatten().map(|posting| {
         let account = &posting["account"];
-        let name = &account[if account["name"].is_null() {
+        let name_field = if account["name"].is_null() {
             "kind"
         } else {
             "name"
-        }];
-        format!("{} {}", text(&posting["delta"]), text(name))
+        };
+        format!("{} {}", text(&posting["delta"]), text(&account[name_field]))
     });
-    shown.collect::<Vec<_>>().join(", ")
+    descriptions.collect::<Vec<_>>().join(", ")
 }
 
 fn dispute(channel: &Value) -> String {
@@ -126,6 +127,7 @@ fn dispute(channel: &Value) -> String {
     if dispute.is_null() {
         return text(dispute);
     }
+
     let side = if dispute["agent_id"] == channel["agent_a"]["id"] {
         "A"
     } else {
@@ -155,18 +157,27 @@ pub(crate) async fn run(command: MoneyCommand) -> Result<(), RunError> {
     lists::show(path, columns, filter, options).await
 }
 
-async fn agent_id(client: &HttpClient, name: &str) -> Result<Value, RunError> {
-    if let Ok(id) = name.parse::<AgentId>() {
+/// Returns the id of the agent that `id_or_did` refers to.
+async fn agent_id(client: &HttpClient, id_or_did: &str) -> Result<Value, RunError> {
+    if let Ok(id) = id_or_did.parse::<AgentId>() {
         return Ok(json!(id));
     }
 
-    let similar = lists::fetch(client, "agents", &parameter("q", Some(name)), usize::MAX)
-        .await?
-        .rows;
-    match similar.iter().find(|agent| agent["did"] == name) {
+    let search_results = lists::fetch(
+        client,
+        "agents",
+        &parameter("q", Some(id_or_did)),
+        usize::MAX,
+    )
+    .await?
+    .rows;
+    match search_results
+        .iter()
+        .find(|agent| agent["did"] == id_or_did)
+    {
         Some(agent) => Ok(agent["id"].clone()),
         None => Err(format!(
-            "no agent has the id or DID {name}. Run `muster agents` to list the ids."
+            "no agent has the id or DID {id_or_did}. Run `muster agents` to list the ids."
         )
         .into()),
     }
@@ -197,7 +208,7 @@ async fn credit(
         ("agent_id", agent_id(&client, account).await?)
     };
     let request = json!({ field: id, "amount": amount, "reference": reference });
-    let moved = match client
+    let response = match client
         .send(Method::POST, "/api/v1/admin/ledger/credit", Some(&request))
         .await
     {
@@ -208,21 +219,21 @@ async fn credit(
             );
             return Err(format!("{error}\n{advice}").into());
         }
-        moved => moved?,
+        response => response?,
     };
 
     if json {
-        print(&output::json_array(vec![moved]));
+        print(&output::json_array(vec![response]));
     } else {
-        let done = if moved["duplicate"] == true {
+        let verb = if response["duplicate"] == true {
             "Already credited"
         } else {
             "Credited"
         };
         let [available, currency] =
-            ["available", "currency"].map(|field| text(&moved["balance"][field]));
+            ["available", "currency"].map(|field| text(&response["balance"][field]));
         print(&printable(&format!(
-            "{done} {amount} to {account}, which has {available} {currency} available"
+            "{verb} {amount} to {account}, which has {available} {currency} available"
         )));
     }
 

@@ -52,7 +52,8 @@ pub(crate) async fn run(
         None => json!({ "text": input::text_or_stdin(&text.join(" "))? }),
     };
 
-    // An id is not looked up, because a reply may go to an agent that the sender cannot see.
+    // Only a DID is looked up. An id is used directly, because a reply may go to an agent that the
+    // sender is not allowed to look up.
     let recipient = match agent.trim().parse::<AgentId>() {
         Ok(id) => json!(id),
         Err(_) => {
@@ -71,12 +72,12 @@ pub(crate) async fn run(
     if json {
         print(&output::json_array(vec![receipt]));
     } else {
-        let done = if receipt["deduplicated"] == true {
+        let verb = if receipt["deduplicated"] == true {
             "Already sent as"
         } else {
             "Sent"
         };
-        print(&format!("{done} message {}", output::text(&receipt["id"])));
+        print(&format!("{verb} message {}", output::text(&receipt["id"])));
     }
 
     Ok(())

@@ -1,4 +1,5 @@
-//! `muster dev`: a node for the project in the current folder, set up and closed to strangers.
+//! `muster dev`: runs a development node for the project in the current folder, and writes its keys
+//! to `./.env`. Registration without a token is turned off by default.
 
 use std::path::Path;
 
@@ -17,13 +18,15 @@ const FOLDER: &str = ".muster";
 const URL_FILE: &str = "url";
 
 pub(crate) async fn run(mut arguments: Serve) -> Result<(), RunError> {
+    // This override comes first, so that the user's own `--set` flags take precedence.
     arguments
         .set
         .insert(0, ("accounts.open_registration".into(), "false".into()));
-    let has_folder = arguments.data_dir.is_some();
+    let has_data_dir_flag = arguments.data_dir.is_some();
     let mut config = arguments.load()?;
+
     let defaults = Config::default();
-    if !has_folder && config.store.data_dir == defaults.store.data_dir {
+    if !has_data_dir_flag && config.store.data_dir == defaults.store.data_dir {
         config.store.data_dir = FOLDER.into();
     }
     if config.log.level == defaults.log.level {
@@ -40,10 +43,12 @@ pub(crate) async fn run(mut arguments: Serve) -> Result<(), RunError> {
     }
 
     serve::raise_descriptors();
+
     let token = config::operator_token().or_else(|| operator_token::kept(&config.store.data_dir));
     let token = token.as_deref().and_then(Secret::presented);
     let token =
         token.unwrap_or_else(|| Secret::generate_operator(system_clock::environment().random()));
+
     let (node, stop) = Box::pin(serve::start(
         config.clone(),
         Some(token.reveal().to_owned()),
@@ -79,8 +84,7 @@ async fn set_up(node: &Node, config: &Config, token: Secret) -> Result<(), RunEr
     Ok(())
 }
 
-/// The address and the operator's token of the node that `muster dev` has run in the current
-/// folder.
+/// Returns the URL and operator token that `muster dev` saved in the current folder, if any.
 pub(crate) fn local_node() -> Option<(String, String)> {
     let folder = Path::new(FOLDER);
     std::fs::read_to_string(folder.join(URL_FILE))

@@ -1,7 +1,7 @@
-//! Sets variables in `./.env`, and keeps all else that is there.
+//! Sets variables in `./.env`, and preserves the rest of the file.
 //!
-//! The file is written in place. A new file in its stead would lose its owner, mode, access list
-//! and other names, and cannot replace a file that is mounted into a container.
+//! The file is modified in place. Replacing it would lose its owner, mode, access control list and
+//! hard links, and is impossible if the file is mounted into a container.
 
 mod assignments;
 
@@ -19,12 +19,12 @@ const OTHERS_MAY_READ: u32 = 0o004;
 pub(crate) struct EnvFile {
     /// The bytes on disk.
     stored: Vec<u8>,
-    /// The same without a byte order mark, and converted if they are UTF-16.
+    /// The file's text without a byte order mark. UTF-16 is converted to UTF-8.
     content: Vec<u8>,
 }
 
 impl EnvFile {
-    /// A missing file is empty.
+    /// Reads `./.env`. A missing file is treated as empty.
     pub(crate) fn read() -> io::Result<Self> {
         if fs::metadata(ENV_FILE).is_ok_and(|metadata| metadata.is_dir()) {
             return Err(named(io::Error::other(
@@ -34,7 +34,7 @@ impl EnvFile {
             )));
         }
 
-        // Reading a named pipe could wait for ever.
+        // Reading a named pipe could block forever.
         if fs::metadata(ENV_FILE).is_ok_and(|metadata| !metadata.is_file()) {
             return Err(named(io::Error::other(
                 "is not a regular file, so Muster cannot save its keys there. Run this command in \
@@ -47,6 +47,8 @@ impl EnvFile {
             read => read.map_err(named)?,
         };
         let content = read_env_file().map_err(named)?;
+
+        // Only a file that can be encoded back to the same bytes is safe to edit.
         if content.contains(&0) || encoded_like(&stored, &content) != stored {
             return Err(named(io::Error::other(
                 "has an unknown encoding; save it as UTF-8",
@@ -64,20 +66,20 @@ impl EnvFile {
             self.content = with_variable(&self.content, name, value);
         }
 
-        let new = encoded_like(&self.stored, &self.content);
-        if new != self.stored {
+        let new_bytes = encoded_like(&self.stored, &self.content);
+        if new_bytes != self.stored {
             open()
-                .and_then(|file| overwrite(&file, &new))
+                .and_then(|file| overwrite(&file, &new_bytes))
                 .map_err(named)?;
-            self.stored = new;
+            self.stored = new_bytes;
         }
 
         Ok(())
     }
 }
 
-/// Fails if the file is there and cannot be written, before a key is issued that would then be
-/// lost.
+/// Fails if the file exists but is not writable. Callers check this before they create a key,
+/// because a key that cannot be saved is lost.
 pub(crate) fn require_writable() -> io::Result<()> {
     match OpenOptions::new().write(true).open(ENV_FILE) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(named(error)),
@@ -93,11 +95,11 @@ fn named(error: io::Error) -> io::Error {
     io::Error::new(error.kind(), format!("./{ENV_FILE}: {error}"))
 }
 
-/// `content` with the byte order mark and the encoding of `stored`.
+/// Encodes `content` with the same encoding and byte order mark as `stored`.
 fn encoded_like(stored: &[u8], content: &[u8]) -> Vec<u8> {
-    let to_utf16 = |bytes_of: fn(u16) -> [u8; 2]| -> Vec<u8> {
+    let to_utf16 = |to_bytes: fn(u16) -> [u8; 2]| -> Vec<u8> {
         let text = format!("\u{feff}{}", String::from_utf8_lossy(content));
-        text.encode_utf16().flat_map(bytes_of).collect()
+        text.encode_utf16().flat_map(to_bytes).collect()
     };
     match stored {
         [0xff, 0xfe, ..] => to_utf16(u16::to_le_bytes),
@@ -107,8 +109,10 @@ fn encoded_like(stored: &[u8], content: &[u8]) -> Vec<u8> {
     }
 }
 
-/// Only its owner may read a new file, since it holds keys. What root makes belongs to the folder's
-/// owner, whose programs read it.
+/// Opens the file for writing, and creates it if necessary.
+///
+/// A new file is readable only by its owner, because it contains keys. If root creates the file,
+/// ownership passes to the folder's owner, whose programs need to read it.
 fn open() -> io::Result<File> {
     let is_new = fs::symlink_metadata(ENV_FILE).is_err();
     let file = OpenOptions::new()
@@ -121,21 +125,22 @@ fn open() -> io::Result<File> {
 
     if is_new && rustix::process::geteuid().is_root() {
         let folder = fs::metadata(".")?;
-        // Some mounts have one owner for all files, and refuse this.
-        let _refused = fchown(&file, Some(folder.uid()), Some(folder.gid()));
+        // An error is ignored, because some mounts have a fixed owner for all files.
+        let _ = fchown(&file, Some(folder.uid()), Some(folder.gid()));
     }
     Ok(file)
 }
 
-/// The file grows first, so that a full disk leaves it as it was.
+/// Replaces the file's contents. Any additional bytes are appended first, so that a full disk
+/// causes an error before the old contents are touched.
 fn overwrite(file: &File, content: &[u8]) -> io::Result<()> {
     let old_length = file.metadata()?.len();
-    let growth = usize::try_from(old_length)
+    let additional_bytes = usize::try_from(old_length)
         .ok()
         .and_then(|length| content.get(length..))
         .unwrap_or_default();
     if let Err(error) = file
-        .write_all_at(growth, old_length)
+        .write_all_at(additional_bytes, old_length)
         .and_then(|()| file.sync_all())
     {
         file.set_len(old_length)?;

@@ -1,5 +1,6 @@
-//! `muster init`: makes what a project needs on a node, and writes its keys to `./.env`. It makes
-//! nothing twice.
+//! `muster init`: creates the user, app and two agents that a project needs on a node, and writes
+//! their keys to `./.env`. Anything that already exists is reused, so the command is safe to
+//! repeat.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -23,25 +24,28 @@ const APPS: &str = "/api/v1/apps";
 const URL: &str = "MUSTER_URL";
 const WORKERS_KEY: &str = "MUSTER_KEY";
 const SIGNING_KEY: &str = "MUSTER_SIGNING_KEY";
+/// Each key's variable, and the role of its agent. The `workers` agent runs tasks, and the
+/// `callers` agent submits them.
 const KEYS: [(&str, &str); 2] = [(WORKERS_KEY, "workers"), ("MUSTER_CLIENT_KEY", "callers")];
 
-/// Which of the working keys in `./.env` stay.
+/// Which valid keys in `./.env` are kept instead of replaced.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Keep {
-    /// Those of the token's user.
+    /// Only the keys that belong to the token's user.
     OwnKeys,
-    /// For `muster dev`, which is given no user.
+    /// The keys of any user. `muster dev` uses this, because it does not act for a specific user.
     AnyUsersKeys,
 }
 
-/// Who shows the token.
+/// The account that the command's token belongs to.
 struct Account {
     is_operator: bool,
-    /// The token's user, or for the operator the user `dev`. `None` if no agent can be theirs yet.
+    /// The id of the token's user, or of the user `dev` if the token is the operator's. `None` if
+    /// `dev` does not exist yet, or if the token's user owns no agents.
     user_id: Option<String>,
 }
 
-/// What `./.env` has for one of the keys.
+/// The state of one key in `./.env`.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum SavedKey {
     Usable,
@@ -67,7 +71,8 @@ impl SavedKey {
     }
 }
 
-/// `client` has the operator's token or a user's. Returns what was done.
+/// Sets up the project, and returns a report to print. `client` must have the operator token or a
+/// user token.
 pub(crate) async fn set_up(client: &HttpClient, keep: Keep) -> Result<String, RunError> {
     let account = account_of(client).await?;
     let mut file = EnvFile::read()?;
@@ -78,7 +83,7 @@ pub(crate) async fn set_up(client: &HttpClient, keep: Keep) -> Result<String, Ru
     };
 
     let mut report = vec![format!("{URL}: {url_outcome}")];
-    let mut missing = Vec::new();
+    let mut missing_keys = Vec::new();
     for (variable, role) in KEYS {
         let saved = match check_key(client, file.value(variable), &account).await? {
             SavedKey::OfAnotherUser if keep == Keep::AnyUsersKeys => SavedKey::Usable,
@@ -86,32 +91,34 @@ pub(crate) async fn set_up(client: &HttpClient, keep: Keep) -> Result<String, Ru
         };
         report.push(format!("{variable}: {}", saved.outcome()));
         if saved != SavedKey::Usable {
-            missing.push((variable, role));
+            missing_keys.push((variable, role));
         }
     }
 
     let mut variables = vec![(URL, client.url().to_owned())];
-    if !missing.is_empty() {
+    if !missing_keys.is_empty() {
         env_file::require_writable()?;
-        let keys = issue_keys(client, &account, &missing).await?;
-        variables.extend(missing.iter().map(|(variable, _)| *variable).zip(keys));
+        let keys = issue_keys(client, &account, &missing_keys).await?;
+        variables.extend(missing_keys.iter().map(|(variable, _)| *variable).zip(keys));
     }
 
-    // Issuing keys takes a while, in which somebody may have saved the file.
+    // The file is read again, because the user may have edited it while the keys were being
+    // created.
     file = EnvFile::read()?;
     file.set(&variables)?;
+
     let key = file
         .value(WORKERS_KEY)
         .and_then(bare_token)
         .unwrap_or_default();
-    let workers = client
+    let workers_agent = client
         .with_token(&key)
         .send(Method::GET, "/api/v1/agents/me", None)
         .await?;
 
-    // Only `task.publish` needs this, so a token that cannot change the app does not stop a project
-    // from starting.
-    if let Err(error) = bind_to_app(client, &workers).await {
+    // Only `task.publish` needs the app, so a failure here is a warning and does not stop the
+    // setup.
+    if let Err(error) = bind_to_app(client, &workers_agent).await {
         output::note(&format!(
             "Could not give the workers permission to publish to the realtime channels of the app {NAME}: \
              {error}"
@@ -119,17 +126,18 @@ pub(crate) async fn set_up(client: &HttpClient, keep: Keep) -> Result<String, Ru
     }
 
     file = EnvFile::read()?;
-    let obstacle = obstacle_to_signing_key(&file, &workers)?;
-    if obstacle.is_none() {
+    let skip_reason = obstacle_to_signing_key(&file, &workers_agent)?;
+    if skip_reason.is_none() {
         file.set(&[(
             SIGNING_KEY,
             STANDARD.encode(system_clock::environment().random::<32>()),
         )])?;
     }
 
-    report.push(format!("{SIGNING_KEY}: {}", obstacle.unwrap_or("new")));
+    report.push(format!("{SIGNING_KEY}: {}", skip_reason.unwrap_or("new")));
     note_overrides(&file)?;
-    if (!missing.is_empty() || obstacle.is_none()) && env_file::is_readable_by_all() {
+    let wrote_secrets = !missing_keys.is_empty() || skip_reason.is_none();
+    if wrote_secrets && env_file::is_readable_by_all() {
         output::note(
             "Every user of this machine can read the keys in ./.env: run `chmod o-r .env`.",
         );
@@ -139,11 +147,11 @@ pub(crate) async fn set_up(client: &HttpClient, keep: Keep) -> Result<String, Ru
     Ok(report.join("\n"))
 }
 
-/// Why no signing key is written, if there is a reason. The libraries register the public key when
-/// they first need it.
+/// Returns the reason not to write a new signing key, or `None` if one should be written. The
+/// libraries register the matching public key when they first need it.
 fn obstacle_to_signing_key(
     file: &EnvFile,
-    workers: &Value,
+    workers_agent: &Value,
 ) -> Result<Option<&'static str>, RunError> {
     Ok(if file.value(SIGNING_KEY).is_some() {
         Some("kept")
@@ -152,7 +160,7 @@ fn obstacle_to_signing_key(
         .any(|(name, value)| name == SIGNING_KEY && !value.is_empty())
     {
         Some("not written, because this shell already sets the variable")
-    } else if !workers["public_key"].is_null() {
+    } else if !workers_agent["public_key"].is_null() {
         Some(
             "not written, because the workers' agent already has a public key; to negotiate, add the \
              matching private key",
@@ -164,12 +172,12 @@ fn obstacle_to_signing_key(
     })
 }
 
-/// Lets the workers publish to the app's channels. An agent that was made by hand, or has an app,
-/// stays as it is.
-async fn bind_to_app(client: &HttpClient, workers: &Value) -> Result<(), RequestError> {
-    let id = &workers["id"];
-    let owner = &workers["owner_user_id"];
-    if workers["did"] != did_of("workers", &text(owner)) {
+/// Allows the workers' agent to publish to the app's channels. An agent is left unchanged if this
+/// command did not create it, or if it is already bound to an app.
+async fn bind_to_app(client: &HttpClient, workers_agent: &Value) -> Result<(), RequestError> {
+    let id = &workers_agent["id"];
+    let owner = &workers_agent["owner_user_id"];
+    if workers_agent["did"] != did_of("workers", &text(owner)) {
         return Ok(());
     }
 
@@ -201,6 +209,7 @@ fn did_of(role: &str, owner: &str) -> String {
     format!("did:muster:{role}-{owner}")
 }
 
+/// Warns about variables in the shell's environment that override the values in `./.env`.
 fn note_overrides(file: &EnvFile) -> Result<(), RunError> {
     for (name, exported) in config::environment()? {
         let is_written = name == URL
@@ -216,7 +225,7 @@ fn note_overrides(file: &EnvFile) -> Result<(), RunError> {
     Ok(())
 }
 
-/// Fails unless the token is the operator's or a user's.
+/// Finds out whose token `client` has. Fails unless it is the operator token or a user token.
 async fn account_of(client: &HttpClient) -> Result<Account, RequestError> {
     match find(client, USERS, "name", NAME).await {
         Ok(user) => Ok(Account {
@@ -265,23 +274,26 @@ async fn check_key(
     })
 }
 
+/// Creates one key for each `(variable, role)` pair. Only a user can own agents, so the operator
+/// acts through a temporary token of the user `dev`.
 async fn issue_keys(
     client: &HttpClient,
     account: &Account,
-    wanted: &[(&str, &str)],
+    missing_keys: &[(&str, &str)],
 ) -> Result<Vec<String>, RequestError> {
     if !account.is_operator {
-        return issue_as_user(client, wanted).await;
+        return issue_as_user(client, missing_keys).await;
     }
 
     let user = find_or_create(client, USERS).await?;
-    let tokens = format!("{USERS}/{}/tokens", text(&user["id"]));
-    let token = post(client, &tokens, json!({ "label": "muster init" })).await?;
-    let keys = issue_as_user(&client.with_token(&text(&token["token"])), wanted).await;
+    let tokens_path = format!("{USERS}/{}/tokens", text(&user["id"]));
+    let token = post(client, &tokens_path, json!({ "label": "muster init" })).await?;
+
+    let keys = issue_as_user(&client.with_token(&text(&token["token"])), missing_keys).await;
     client
         .send(
             Method::DELETE,
-            &format!("{tokens}/{}", text(&token["credential"]["id"])),
+            &format!("{tokens_path}/{}", text(&token["credential"]["id"])),
             None,
         )
         .await?;
@@ -290,21 +302,21 @@ async fn issue_keys(
 
 async fn issue_as_user(
     user: &HttpClient,
-    wanted: &[(&str, &str)],
+    missing_keys: &[(&str, &str)],
 ) -> Result<Vec<String>, RequestError> {
     let app = find_or_create(user, APPS).await?;
     let mut keys = Vec::new();
-    for (_, role) in wanted {
-        let (agent, key) = agent_with_key(user, role, &text(&app["owner_user_id"])).await?;
+    for (_, role) in missing_keys {
+        let (agent_id, key) = agent_with_key(user, role, &text(&app["owner_user_id"])).await?;
+        // The app's end users submit their tasks through the `callers` agent.
         if *role == "callers" && app["end_users"].is_null() {
-            let others = app["agents"]
+            let other_agents = app["agents"]
                 .as_array()
                 .into_iter()
                 .flatten()
-                .filter(|bound| **bound != agent);
-            let agents: Vec<_> = others.chain([&agent]).collect();
-            let changes =
-                json!({ "agents": agents, "end_users": { "agent_id": agent, "targets": ["*"] } });
+                .filter(|bound| **bound != agent_id);
+            let agents: Vec<_> = other_agents.chain([&agent_id]).collect();
+            let changes = json!({ "agents": agents, "end_users": { "agent_id": agent_id, "targets": ["*"] } });
             user.send(
                 Method::PATCH,
                 &format!("{APPS}/{}", text(&app["id"])),
@@ -319,7 +331,8 @@ async fn issue_as_user(
     Ok(keys)
 }
 
-/// Returns the id of the user's agent in this role, and a new key of it.
+/// Returns the id of the user's agent for `role`, and a new key for that agent. The agent is
+/// registered if it does not exist.
 async fn agent_with_key(
     user: &HttpClient,
     role: &str,

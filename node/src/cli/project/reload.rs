@@ -19,10 +19,12 @@ use crate::cli::common::output;
 use crate::cli::{RunError, asked_to_stop};
 
 const POLL: Duration = Duration::from_millis(400);
-/// The files must stay the same for this long, so that a checkout or a formatter causes only one restart.
+/// The files must stay unchanged for this long before the worker starts, so that a checkout or a
+/// formatter causes only one restart.
 const SETTLE: Duration = Duration::from_millis(100);
 const SETTLE_ROUNDS_MAX: usize = 20;
-/// The libraries give a stopped handler five seconds to unwind.
+/// How long the worker may take to exit before it is killed. This must exceed the five seconds that
+/// the libraries give a stopped handler to clean up.
 const STOP_MAX: Duration = Duration::from_secs(10);
 const ENTRIES_MAX: usize = 100_000;
 const EXTENSIONS: [&str; 11] = [
@@ -67,27 +69,31 @@ impl Sources {
         }
 
         let extension = path.extension().unwrap_or_default();
-        let added = self
+        let extra_extensions = self
             .extensions
             .iter()
-            .map(|given| given.trim().trim_start_matches(['*', '.']));
-        added
+            .map(|argument| argument.trim().trim_start_matches(['*', '.']));
+        extra_extensions
             .chain(EXTENSIONS)
-            .any(|wanted| extension.eq_ignore_ascii_case(wanted))
+            .any(|watched| extension.eq_ignore_ascii_case(watched))
     }
 
-    /// Skips files that vanish meanwhile. It does not follow links to folders, which may form a cycle.
+    /// Records the current state of the watched files. Files that disappear during the scan are
+    /// skipped. Symbolic links to folders are not followed, because they may form a cycle.
     fn snapshot(&self) -> Result<Snapshot, RunError> {
         let resolved = |paths: &[PathBuf]| -> Vec<PathBuf> {
             paths.iter().flat_map(std::fs::canonicalize).collect()
         };
-        let mut pending = resolved(&self.paths);
+        let mut unvisited = resolved(&self.paths);
         let ignored = resolved(&self.ignored);
         let mut files = Snapshot::new();
-        let mut entries = 0;
+        let mut entry_count = 0;
 
-        while let Some(path) = pending.pop() {
-            let Some(metadata) = path.metadata().ok().filter(|_| !ignored.contains(&path)) else {
+        while let Some(path) = unvisited.pop() {
+            if ignored.contains(&path) {
+                continue;
+            }
+            let Ok(metadata) = path.metadata() else {
                 continue;
             };
 
@@ -95,14 +101,16 @@ impl Sources {
                 files.insert(path, (metadata.modified().ok(), metadata.len()));
             } else if !path.is_symlink() {
                 for entry in path.read_dir().into_iter().flatten().flatten() {
-                    entries += 1;
+                    entry_count += 1;
                     let is_folder = entry.file_type().is_ok_and(|kind| kind.is_dir());
-                    pending
-                        .extend(Some(entry.path()).filter(|path| self.is_watched(path, is_folder)));
+                    let entry_path = entry.path();
+                    if self.is_watched(&entry_path, is_folder) {
+                        unvisited.push(entry_path);
+                    }
                 }
             }
 
-            if entries > ENTRIES_MAX {
+            if entry_count > ENTRIES_MAX {
                 return Err(format!(
                     "there are more than {ENTRIES_MAX} files to check for changes. Use --path or --ignore to watch fewer files."
                 )
@@ -113,26 +121,28 @@ impl Sources {
         Ok(files)
     }
 
-    /// Waits until a file is added, changed or removed, and returns it.
+    /// Waits until a file is added, changed or removed, and returns its path.
     async fn changed_since(&self, before: &Snapshot) -> Result<PathBuf, RunError> {
         loop {
             sleep(POLL).await;
-            let now = self.snapshot()?;
-            if let Some(path) = now
+            let current = self.snapshot()?;
+            if let Some(path) = current
                 .keys()
                 .chain(before.keys())
-                .find(|path| now.get(*path) != before.get(*path))
+                .find(|path| current.get(*path) != before.get(*path))
             {
                 return Ok(path.clone());
             }
         }
     }
 
+    /// Waits a limited time for the files to stop changing, and returns their latest state.
     async fn settled(&self) -> Result<Snapshot, RunError> {
         let mut files = self.snapshot()?;
         for _ in 0..SETTLE_ROUNDS_MAX {
             sleep(SETTLE).await;
-            if std::mem::replace(&mut files, self.snapshot()?) == files {
+            let previous = std::mem::replace(&mut files, self.snapshot()?);
+            if previous == files {
                 break;
             }
         }
@@ -140,7 +150,7 @@ impl Sources {
     }
 }
 
-/// The command's process group. Dropping it kills whatever is left of it.
+/// The process group of the worker command. Dropping this value kills any remaining processes.
 struct Worker {
     child: Child,
     group: Pid,
@@ -154,7 +164,7 @@ impl Worker {
         let child = Command::new(program)
             .args(arguments)
             .env("MUSTER_DRAIN_SECONDS", "0")
-            // A process group in the background is suspended if it reads the terminal.
+            // A background process group would be suspended if it read from the terminal.
             .stdin(Stdio::null())
             .process_group(0)
             .spawn()
@@ -166,14 +176,16 @@ impl Worker {
         Ok(Self { child, group })
     }
 
-    /// Signals the command before the rest of its group, because a step would fail if its subprocess ended first.
+    /// Sends SIGTERM and waits for the group to exit. The worker is signalled before the rest of
+    /// its group, because a running step would fail if its subprocess ended first.
     async fn terminate(&mut self) {
         if self.child.id().is_some() {
-            let _gone = kill_process(self.group, Signal::TERM);
+            let _ = kill_process(self.group, Signal::TERM);
         }
-        let _status = self.child.wait().await;
+        let _ = self.child.wait().await;
+
         // A wrapper such as a shell may have exited without passing the signal on.
-        let _gone = kill_process_group(self.group, Signal::TERM);
+        let _ = kill_process_group(self.group, Signal::TERM);
         while test_kill_process_group(self.group).is_ok() {
             sleep(SETTLE).await;
         }
@@ -182,7 +194,7 @@ impl Worker {
 
 impl Drop for Worker {
     fn drop(&mut self) {
-        let _gone = kill_process_group(self.group, Signal::KILL);
+        let _ = kill_process_group(self.group, Signal::KILL);
     }
 }
 
@@ -198,7 +210,7 @@ async fn stop(running: &mut Option<Worker>) {
     *running = None;
 }
 
-/// Returns only with an error.
+/// Starts the worker, and restarts it after each change. Returns only if an error occurs.
 async fn supervise(
     Arguments { sources, command }: &Arguments,
     running: &mut Option<Worker>,
@@ -238,6 +250,7 @@ pub(crate) async fn run(arguments: Arguments) -> Result<(), RunError> {
         result = Box::pin(supervise(&arguments, &mut running)) => result,
     };
 
+    // A second signal skips the graceful stop.
     tokio::select! {
         () = stop(&mut running) => {}
         () = asked_to_stop() => {}

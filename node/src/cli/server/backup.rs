@@ -14,7 +14,7 @@ use super::operator_token;
 use super::store::{DAMAGE_ADVICE, describe};
 use crate::config::{self, Config};
 
-/// What stands for standard output.
+/// The file name that selects standard output.
 const STANDARD_OUTPUT: &str = "-";
 
 const TO_REPEAT: &str = "All changes made after the backup are undone. Before you let clients reconnect:
@@ -26,8 +26,8 @@ const TO_REPEAT: &str = "All changes made after the backup are undone. Before yo
 
 /// Copies the configured store into a file. Returns the message to print.
 ///
-/// Damaged rows make it fail only after the copy is written, since one damaged task must not leave
-/// the others without a backup.
+/// If the store has damaged rows, the function fails only after it has written the copy. One
+/// damaged task must not prevent a backup of all the others.
 pub fn back_up(config: &Config, file: &Path, overwrite: bool) -> Result<String, RunError> {
     let folder = folder(config)?;
     if file == Path::new(STANDARD_OUTPUT) {
@@ -46,9 +46,8 @@ pub fn back_up(config: &Config, file: &Path, overwrite: bool) -> Result<String, 
 }
 
 fn damage_in(file: &Path) -> Result<Option<String>, RunError> {
-    Ok(describe(
-        &inspect::damage(file, true).map_err(backup::problem)?,
-    ))
+    let damage = inspect::damage(file, true).map_err(backup::problem)?;
+    Ok(describe(&damage))
 }
 
 fn require_intact(damage: Option<String>) -> Result<(), RunError> {
@@ -61,14 +60,15 @@ fn require_intact(damage: Option<String>) -> Result<(), RunError> {
     }
 }
 
-/// Makes a backup in the temporary folder, so that it needs no room beside the store. The file is
-/// open and has no name any more, so nothing is left behind if the reader never finishes. Also
-/// returns its damage.
+/// Writes a backup to the temporary folder, so that it needs no space on the store's disk. Returns
+/// the open file, and a description of any damaged rows.
+///
+/// The file is already unlinked on return, so nothing is left behind if the reader never finishes.
 fn scratch_copy(folder: &Path) -> Result<(File, Option<String>), RunError> {
     let mut scratch = tempfile::Builder::new();
     scratch.prefix("muster-backup-");
 
-    // A container may have no writable folder but the store's.
+    // In a container, the store's folder may be the only writable one.
     let scratch = scratch.tempdir().or_else(|_| scratch.tempdir_in(folder))?;
     let copy = scratch.path().join("backup.db");
     backup::back_up(folder, &copy, true).map_err(|error| {
@@ -84,7 +84,8 @@ fn scratch_copy(folder: &Path) -> Result<(File, Option<String>), RunError> {
 /// Restores a backup into the configured folder. Returns the message to print.
 ///
 /// # Errors
-/// The file is not a backup, or a store already exists or is in use.
+/// Fails if the file is not a backup, if the store is in use, or if a store exists and `overwrite`
+/// is false.
 pub fn restore(config: &Config, file: &Path, overwrite: bool) -> Result<String, RunError> {
     let folder = folder(config)?;
     backup::restore(
@@ -95,23 +96,25 @@ pub fn restore(config: &Config, file: &Path, overwrite: bool) -> Result<String, 
     )
     .map_err(backup::problem)?;
 
-    let mut done = format!(
+    let mut message = format!(
         "Restored {} into {}. Start the node.\n{TO_REPEAT}",
         file.display(),
         folder.display()
     );
     if let Some(damage) = damage_in(&folder.join(STORE))? {
-        done = format!("{done}\nThe store has {damage}. {DAMAGE_ADVICE}");
+        message = format!("{message}\nThe store has {damage}. {DAMAGE_ADVICE}");
     }
 
-    let has_own = config::operator_token().is_some_and(|token| !token.trim().is_empty());
-    if has_own || operator_token::is_kept(folder) {
-        return Ok(done);
+    let has_configured_token =
+        config::operator_token().is_some_and(|token| !token.trim().is_empty());
+    if has_configured_token || operator_token::is_kept(folder) {
+        return Ok(message);
     }
 
-    // The store has but its hash, and makes no new one.
+    // The store contains only a hash of the operator token, and the node will not generate a new
+    // token.
     Ok(format!(
-        "{done}\nThe restored store uses the same operator token as the original store, but the backup \
+        "{message}\nThe restored store uses the same operator token as the original store, but the backup \
          does not contain that token. Keep the file `operator-token` from the original data folder, or \
          start the node with a new token in MUSTER_ADMIN_TOKEN."
     ))
@@ -121,7 +124,7 @@ pub fn restore(config: &Config, file: &Path, overwrite: bool) -> Result<String, 
 pub(crate) async fn mark_restored(config: &Config) -> Result<(), RunError> {
     let store = &config.store;
     let limits = &config.limits;
-    let opened = match store.postgres() {
+    let sql_store = match store.postgres() {
         Some(settings) => Box::pin(SqlStore::postgres_with(&settings, limits)).await,
         None if store.data_dir.join(STORE).exists() => {
             SqlStore::embedded_with(&store.data_dir, limits, store.allow_readable_files)
@@ -136,12 +139,12 @@ pub(crate) async fn mark_restored(config: &Config) -> Result<(), RunError> {
         }
     };
 
-    let opened = opened.map_err(backup::problem)?;
-    let marked = opened
+    let sql_store = sql_store.map_err(backup::problem)?;
+    let result = sql_store
         .mark_restored(muster_platform::system_clock::own_time())
         .await;
-    opened.close().await;
-    marked.map_err(backup::problem)?;
+    sql_store.close().await;
+    result.map_err(backup::problem)?;
     crate::cli::print(&format!(
         "The store is marked as restored. Start the nodes.\n{TO_REPEAT}"
     ));

@@ -1,10 +1,10 @@
-//! The generated files below `docs/`.
+//! Lists the generated files in `docs/`, which `muster docs` writes.
 
 use muster_protocol::limits::Limits;
 
 use crate::documents::{asyncapi, errors_markdown, pretty, settings};
 
-/// Every document, by its path in the repository.
+/// Returns the path in the repository and the contents of each generated document.
 #[must_use]
 pub fn all() -> Vec<(&'static str, String)> {
     vec![

@@ -1,5 +1,6 @@
-//! Delivers the operator token generated at first start. It is printed only to a terminal and
-//! otherwise written to a file, because program output often ends up in widely readable logs.
+//! Delivers the operator token that a node generates at its first start. The token is printed only
+//! to a terminal. Otherwise it is written to a file, because program output often ends up in logs
+//! that many people can read.
 
 use std::io::IsTerminal;
 use std::path::Path;
@@ -10,7 +11,8 @@ use muster_protocol::agents::account::Secret;
 /// The token's file in the data folder.
 const FILE: &str = "operator-token";
 
-/// Returns the message about a new token, saving the token in `folder` unless output is a terminal.
+/// Returns the message that announces a new token. If the output is not a terminal, the token is
+/// saved in `folder` and the message names the file.
 pub fn hand_over(token: &Secret, folder: &Path) -> String {
     if std::io::stdout().is_terminal() {
         return format!("operator token, shown this once: {}", token.reveal());
@@ -30,7 +32,7 @@ pub fn hand_over(token: &Secret, folder: &Path) -> String {
     }
 }
 
-/// Says where to find the token, without revealing it.
+/// Describes where to find the token, without revealing it.
 pub fn location(folder: &Path) -> String {
     if crate::config::operator_token().is_some() {
         "operator token in MUSTER_ADMIN_TOKEN".into()
@@ -42,7 +44,7 @@ pub fn location(folder: &Path) -> String {
     }
 }
 
-/// Whether a folder has one.
+/// Returns whether `folder` contains a token file.
 pub fn is_kept(folder: &Path) -> bool {
     folder.join(FILE).exists()
 }
@@ -54,7 +56,8 @@ pub(crate) fn kept(folder: &Path) -> Option<String> {
 pub(crate) fn keep(token: &Secret, folder: &Path) -> std::io::Result<()> {
     let path = &folder.join(FILE);
     private_files::make_folder(folder)?;
-    // Of a store that was there before.
+
+    // An existing file has the token of an earlier store in this folder.
     if path.exists() {
         std::fs::remove_file(path)?;
     }

@@ -1,4 +1,4 @@
-//! `muster serve`: starts a node, says how to reach it, and drains it on a signal.
+//! `muster serve`: starts a node, prints how to reach it, and shuts it down gracefully on a signal.
 
 use std::io::IsTerminal;
 
@@ -33,16 +33,16 @@ pub(crate) async fn run(config: Config) -> Result<(), RunError> {
     }
 
     let connections_max = config.limits.connections_max;
-    let low_limit = raise_descriptors().filter(|limit| *limit < connections_max as u64);
+    let low_file_limit = raise_descriptors().filter(|limit| *limit < connections_max as u64);
     let (node, stop) = Box::pin(start(config, config::operator_token())).await?;
     let new_token = node
         .new_operator_token
         .as_ref()
         .map(|token| operator_token::hand_over(token, &data_dir));
 
-    let token = operator_token::location(&data_dir);
+    let token_location = operator_token::location(&data_dir);
     if !banner_only {
-        if let Some(open_files_max) = low_limit {
+        if let Some(open_files_max) = low_file_limit {
             tracing::warn!(
                 open_files_max,
                 connections_max,
@@ -50,24 +50,24 @@ pub(crate) async fn run(config: Config) -> Result<(), RunError> {
                  limit, for example with `ulimit -n`"
             );
         }
-        tracing::info!(address = %node.address, console = %node.console_url(), sign_in = %token, "serving");
+        tracing::info!(address = %node.address, console = %node.console_url(), sign_in = %token_location, "serving");
     }
 
     print(&if has_banner {
-        banner(&node, low_limit, &new_token.unwrap_or(token))
+        banner(&node, low_file_limit, &new_token.unwrap_or(token_location))
     } else {
         new_token.unwrap_or_default()
     });
     until_stopped(node, stop).await
 }
 
-/// Starts a node. Returns it with the future of the stop signal.
+/// Starts a node. Also returns a future that completes when a stop signal arrives.
 pub(crate) async fn start(
     config: Config,
     token: Option<String>,
 ) -> Result<(Node, impl Future<Output = ()>), RunError> {
-    // Listens from before the node is ready, so that no signal to a ready node ends it without a
-    // drain.
+    // The signal handlers are installed before the node becomes ready. Otherwise an early signal
+    // could end a ready node without a graceful shutdown.
     let mut stop = Box::pin(asked_to_stop());
     let node = tokio::select! {
         biased;
@@ -77,6 +77,8 @@ pub(crate) async fn start(
     Ok((node, stop))
 }
 
+/// Runs until the node fails or `stop` completes, and then drains the node. A second signal
+/// interrupts the drain.
 pub(crate) async fn until_stopped(
     node: Node,
     stop: impl Future<Output = ()>,
@@ -106,14 +108,17 @@ fn banner(node: &Node, low_limit: Option<u64>, token: &str) -> String {
     )
 }
 
-/// Raises the open-file limit to the hard limit and returns it; `None` is unlimited.
+/// Raises the soft limit on open files as far as possible. Returns the new limit, or `None` if
+/// there is no limit.
 pub(crate) fn raise_descriptors() -> Option<u64> {
     let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
     // macOS reports no hard limit, but rejects a limit above its own maximum.
-    let mut wanted = [maximum, Some(1 << 16), Some(10_240)]
+    let mut candidate_limits = [maximum, Some(1 << 16), Some(10_240)]
         .into_iter()
         .filter(|limit| limit.is_none() || *limit >= current);
-    if !wanted.any(|current| setrlimit(Resource::Nofile, Rlimit { current, maximum }).is_ok()) {
+    if !candidate_limits
+        .any(|current| setrlimit(Resource::Nofile, Rlimit { current, maximum }).is_ok())
+    {
         tracing::warn!("cannot raise the open-file limit");
     }
     getrlimit(Resource::Nofile).current

@@ -1,4 +1,5 @@
-//! `muster store copy`, `distribute`, `index` and `finalize`.
+//! `muster store`: copies a store, and runs maintenance such as building indexes or finalizing an
+//! upgrade.
 
 use std::cell::Cell;
 use std::collections::BTreeSet;
@@ -73,7 +74,8 @@ impl StoreSettings {
     }
 }
 
-/// An error does not repeat the text, which may hold a password.
+/// Parses the value of `--from` or `--to`. Errors do not quote the value, because it may contain a
+/// password.
 fn location<'a>(flag: &str, text: &'a str, config: &'a Config) -> Result<Location<'a>, RunError> {
     let store = &config.store;
     let url = text.trim();
@@ -94,11 +96,11 @@ fn location<'a>(flag: &str, text: &'a str, config: &'a Config) -> Result<Locatio
         return Ok(Location::Postgres(settings));
     }
 
-    let is_meant_as_database = url.contains(":/")
+    let looks_like_database_url = url.contains(":/")
         || url.contains(':') && url.contains('@')
         || url.contains("dbname=")
         || url.contains("host=");
-    if url.is_empty() || is_meant_as_database && !Path::new(text).is_dir() {
+    if url.is_empty() || looks_like_database_url && !Path::new(text).is_dir() {
         return Err(
             format!("{flag} must be a folder, or a URL that begins with postgres://").into(),
         );
@@ -108,19 +110,19 @@ fn location<'a>(flag: &str, text: &'a str, config: &'a Config) -> Result<Locatio
     Ok(Location::Folder(Path::new(text)))
 }
 
-/// Names the damaged rows of a store, if it has any.
+/// Describes the damaged rows of a store. Returns `None` if there are none.
 pub(crate) fn describe(damage: &BTreeSet<Damage>) -> Option<String> {
-    let named: Vec<String> = damage
+    let listed: Vec<String> = damage
         .iter()
         .take(DAMAGE_NAMED_MAX)
         .map(ToString::to_string)
         .collect();
-    match damage.len() - named.len() {
-        _ if named.is_empty() => None,
-        0 => Some(format!("damaged rows in {}", named.join(", "))),
-        others => Some(format!(
-            "damaged rows in {}, and {others} more",
-            named.join(", ")
+    match damage.len() - listed.len() {
+        _ if listed.is_empty() => None,
+        0 => Some(format!("damaged rows in {}", listed.join(", "))),
+        unlisted_count => Some(format!(
+            "damaged rows in {}, and {unlisted_count} more",
+            listed.join(", ")
         )),
     }
 }
@@ -174,11 +176,11 @@ async fn finalize(config: &Config) -> Result<(), RunError> {
 }
 
 async fn index(config: &Config) -> Result<(), RunError> {
-    let exist = match config.store.postgres() {
+    let is_complete = match config.store.postgres() {
         Some(settings) => Box::pin(muster_store::postgres::indexes::create(&settings)).await,
         None => muster_store::sqlite::create_indexes(&config.store.data_dir).map(|()| true),
     };
-    print(if exist.map_err(problem)? {
+    print(if is_complete.map_err(problem)? {
         "The store has all its indexes."
     } else {
         "A node is building the indexes. Run this command again later to check whether it has finished."
@@ -196,10 +198,10 @@ async fn copy_store(from: &str, to: &str, config: &Config) -> Result<(), RunErro
     let from = location("--from", from, config)?;
     let to = location("--to", to, config)?;
     let clock = system_clock::environment();
-    let shown_ms = Cell::new(clock.monotonic_ms());
-    let show = |Progress { table, rows, total }| {
-        if rows == total || clock.monotonic_ms() >= shown_ms.get() + PROGRESS_EVERY_MS {
-            shown_ms.set(clock.monotonic_ms());
+    let last_report_ms = Cell::new(clock.monotonic_ms());
+    let report_progress = |Progress { table, rows, total }| {
+        if rows == total || clock.monotonic_ms() >= last_report_ms.get() + PROGRESS_EVERY_MS {
+            last_report_ms.set(clock.monotonic_ms());
             output::note(&format!("{table}: {rows} of {total} rows"));
         }
     };
@@ -209,7 +211,7 @@ async fn copy_store(from: &str, to: &str, config: &Config) -> Result<(), RunErro
         ledger,
         damage,
         is_source_marked,
-    } = Box::pin(copy::copy(from, to, &show))
+    } = Box::pin(copy::copy(from, to, &report_progress))
         .await
         .map_err(problem)?;
     let is_balanced =

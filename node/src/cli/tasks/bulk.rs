@@ -1,5 +1,5 @@
-//! `muster bulk`: counts the tasks that match a filter, asks, and then retries, cancels or answers
-//! them.
+//! `muster bulk`: counts the tasks that match a filter, asks for confirmation, and then retries,
+//! cancels or answers those tasks.
 
 use std::io::IsTerminal;
 
@@ -59,6 +59,7 @@ fn is_confirmed() -> Result<bool, RunError> {
         output::note("Nothing was changed. Add --yes to apply the change.");
         return Ok(false);
     }
+
     output::note("Go ahead? [y/N]");
     let mut answer = String::new();
     std::io::stdin().read_line(&mut answer)?;
@@ -85,39 +86,39 @@ pub(crate) async fn run(command: BulkCommand) -> Result<(), RunError> {
             )
         }
     };
+
     let status = filter
         .status
         .map(|status| status.trim().to_lowercase().replace(['-', ' '], "_"));
-    let own = [
+    let bulk_filters = [
         ("status", status),
         ("capability", filter.capability),
         ("external_client", filter.user),
     ];
-    let fields = own.into_iter().chain(filter.selection.fields()?);
+    let fields = bulk_filters.into_iter().chain(filter.selection.fields()?);
     request.extend(fields.filter_map(|(name, value)| Some((name.to_owned(), value?.into()))));
+
     let mut request = Value::from(request);
     request["action"] = action.into();
     request["dry_run"] = true.into();
 
     let client = filter.server.client()?;
-    let matching = client.send(Method::POST, PATH, Some(&request)).await?["matching"]
+    let matching_count = client.send(Method::POST, PATH, Some(&request)).await?["matching"]
         .as_u64()
         .unwrap_or(0);
-    let count = format!(
-        "{matching}{}",
-        if matching == COUNTED_MAX {
-            " or more"
-        } else {
-            ""
-        }
-    );
+    let count = if matching_count == COUNTED_MAX {
+        format!("{matching_count} or more")
+    } else {
+        matching_count.to_string()
+    };
     print(&format!("Tasks to {action}: {count}"));
-    if matching == 0 || !filter.yes && !is_confirmed()? {
+    if matching_count == 0 || (!filter.yes && !is_confirmed()?) {
         return Ok(());
     }
+
     request["dry_run"] = json!(false);
-    let mut done = 0;
-    let mut refused = 0;
+    let mut done_count = 0;
+    let mut rejected_count = 0;
     loop {
         let mut result = client.send(Method::POST, PATH, Some(&request)).await?;
         for refusal in result["refused"].as_array().into_iter().flatten() {
@@ -126,18 +127,18 @@ pub(crate) async fn run(command: BulkCommand) -> Result<(), RunError> {
                 output::text(&refusal["task_id"]),
                 output::text(&refusal["message"])
             ));
-            refused += 1;
+            rejected_count += 1;
         }
 
-        done += result["done"].as_u64().unwrap_or(0);
-        print(&format!("Done: {done} of {count}"));
+        done_count += result["done"].as_u64().unwrap_or(0);
+        print(&format!("Done: {done_count} of {count}"));
         request["cursor"] = result["cursor"].take();
         if request["cursor"].is_null() {
-            return if refused == 0 {
+            return if rejected_count == 0 {
                 Ok(())
             } else {
                 Err(format!(
-                    "the server rejected the operation for {refused} of the tasks. The reasons are listed \
+                    "the server rejected the operation for {rejected_count} of the tasks. The reasons are listed \
                      above."
                 )
                 .into())

@@ -1,4 +1,4 @@
-//! `muster notify`: sends an event to one task, or to all with some tags.
+//! `muster notify`: sends an event to one task, or to all tasks that have the given tags.
 
 use clap::{ArgGroup, Args};
 use http::Method;
@@ -34,14 +34,16 @@ pub(crate) struct Arguments {
     server: Server,
 }
 
-fn read_body(typed: &str) -> Result<Value, RunError> {
-    let typed = without_mark(typed);
-    match serde_json::from_str(typed) {
+/// Parses the body as JSON, or else treats it as plain text. Text that starts like a JSON object or
+/// array must be valid JSON, so that a typo is not silently sent as a string.
+fn read_body(text: &str) -> Result<Value, RunError> {
+    let text = without_mark(text);
+    match serde_json::from_str(text) {
         Ok(body) => Ok(body),
-        Err(error) if typed.trim_start().starts_with(['{', '[']) => {
+        Err(error) if text.trim_start().starts_with(['{', '[']) => {
             Err(format!("the body is not valid JSON: {error}").into())
         }
-        Err(_) => Ok(Value::from(typed)),
+        Err(_) => Ok(Value::from(text)),
     }
 }
 
@@ -59,6 +61,7 @@ pub(crate) async fn run(
     let key = key.unwrap_or_else(|| hex(&system_clock::environment().random::<16>()));
     let mut request = json!({ "name": name, "body": body, "key": key });
     let client = server.client()?;
+
     if let Some(task) = task {
         let receipt = client
             .send(
@@ -67,22 +70,22 @@ pub(crate) async fn run(
                 Some(&request),
             )
             .await?;
-        let done = if receipt["existed"] == true {
+        let verb = if receipt["existed"] == true {
             "Already sent"
         } else {
             "Sent"
         };
 
         print(&format!(
-            "{done} to task {}",
+            "{verb} to task {}",
             output::text(&receipt["task_id"])
         ));
         return Ok(());
     }
 
     request["tags"] = Value::Object(input::tags_of("--tag", &tag)?);
-    let mut reached = 0;
-    let mut refused = 0;
+    let mut delivered_count = 0;
+    let mut rejected_count = 0;
     loop {
         let mut result = client
             .send(Method::POST, "/api/v1/events", Some(&request))
@@ -90,23 +93,23 @@ pub(crate) async fn run(
         for refusal in result["refused"].as_array().into_iter().flatten() {
             let [task, message] = ["task_id", "message"].map(|field| output::text(&refusal[field]));
             output::note(&format!("{task}: {message}"));
-            refused += 1;
+            rejected_count += 1;
         }
 
-        reached += result["tasks"].as_u64().unwrap_or(0);
+        delivered_count += result["tasks"].as_u64().unwrap_or(0);
         request["cursor"] = result["cursor"].take();
         if request["cursor"].is_null() {
             break;
         }
     }
 
-    print(&format!("Tasks that have the event: {reached}"));
-    if refused == 0 {
+    print(&format!("Tasks that have the event: {delivered_count}"));
+    if rejected_count == 0 {
         Ok(())
     } else {
-        Err(
-            format!("{refused} of the tasks rejected the event. The reasons are listed above.")
-                .into(),
+        Err(format!(
+            "{rejected_count} of the tasks rejected the event. The reasons are listed above."
         )
+        .into())
     }
 }

@@ -1,17 +1,21 @@
-//! Lets a script declare a stored schedule or rule again with options that earlier releases read
-//! differently.
+//! Keeps scripts that run `muster schedule set` or `muster rule set` working after an upgrade.
+//!
+//! Earlier releases parsed some durations and tags differently. If the stored schedule or rule has
+//! the value that an earlier release derived from the same option, that value is kept and a warning
+//! is printed.
 
 use muster_protocol::base::duration;
 use serde_json::{Map, Value};
 
 use crate::cli::common::{input, output};
 
-/// The value of an option, as this release reads it and as earlier ones did.
+/// The value of a command line option, as parsed by this release and by earlier releases.
 pub(crate) struct Reading {
     option: &'static str,
-    /// Its place in the request, and in the stored schedule or rule.
+    /// The path of the field in the request, and in the stored schedule or rule.
     path: &'static [&'static str],
     current: Result<Value, String>,
+    /// The value according to earlier releases, or `None` if they rejected the option.
     former: Option<Value>,
 }
 
@@ -31,28 +35,31 @@ impl Reading {
         }
     }
 
-    /// `None` if the option was not given. Earlier releases read all that follows the first `=` as
-    /// one value.
+    /// Parses a repeated tag option. Returns `None` if the option was not given. Earlier releases
+    /// treated everything after the first `=` as one value, including commas.
     pub(crate) fn tags(
         option: &'static str,
         path: &'static [&'static str],
         lists: &[String],
     ) -> Option<Self> {
+        if lists.is_empty() {
+            return None;
+        }
+
         let pairs = lists.iter().map(|list| list.split_once('='));
         let former: Option<Map<String, Value>> = pairs
             .map(|pair| pair.map(|(name, value)| (name.to_owned(), Value::from(value))))
             .collect();
         let current = input::tags_of(option, lists).map(Value::Object);
-        let reading = Self {
+        Some(Self {
             option,
             path,
             current,
             former: former.map(Value::Object),
-        };
-        (!lists.is_empty()).then_some(reading)
+        })
     }
 
-    /// Adds a sentence to the error, if there is one.
+    /// Appends `advice` to the parse error, if there is one.
     pub(crate) fn advising(self, advice: &str) -> Self {
         Self {
             current: self
@@ -62,12 +69,14 @@ impl Reading {
         }
     }
 
-    /// Whether [`Self::write`] needs to know what is stored.
+    /// Returns whether earlier releases parsed the option differently. Only then does
+    /// [`Self::write`] need the stored schedule or rule.
     pub(crate) fn has_changed(&self) -> bool {
         self.former.is_some() && self.former.as_ref() != self.current.as_ref().ok()
     }
 
-    /// Adds the value to a request. If the former reading is stored, that stays, with a warning.
+    /// Writes the value into `request`. If `stored` has the value that an earlier release would
+    /// have parsed, that value is used instead and a warning is printed.
     pub(crate) fn write(self, request: &mut Value, stored: &Value) -> Result<(), String> {
         let stored = self.path.iter().fold(stored, |value, name| &value[*name]);
         let value = if self.has_changed() && self.former.as_ref() == Some(stored) {
@@ -87,17 +96,18 @@ impl Reading {
             self.current?
         };
 
-        *self
+        let request_field = self
             .path
             .iter()
-            .fold(request, |value, name| &mut value[*name]) = value;
+            .fold(request, |value, name| &mut value[*name]);
+        *request_field = value;
         Ok(())
     }
 }
 
 /// Prints the server's warnings about a schedule or a rule to standard error.
-pub(crate) fn note_warnings(answer: &Value) {
-    for warning in answer["warnings"].as_array().into_iter().flatten() {
+pub(crate) fn note_warnings(response: &Value) {
+    for warning in response["warnings"].as_array().into_iter().flatten() {
         output::note(&format!("Warning: {}", output::text(warning)));
     }
 }

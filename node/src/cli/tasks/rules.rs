@@ -90,19 +90,19 @@ pub(crate) const COLUMNS: &[Column] = &[
 ];
 
 fn limits(rule: &Value) -> String {
-    let sliding = rule["every_ms"]
+    let sliding_window = rule["every_ms"]
         .as_i64()
         .map(|ms| format!("in {}", duration(ms)));
-    let period = sliding.or(rule["every"].as_str().map(|every| format!("a {every}")));
-    let all = [
-        rule["running"].as_u64().map(|most| {
-            if most == 0 {
+    let period = sliding_window.or(rule["every"].as_str().map(|every| format!("a {every}")));
+    let descriptions = [
+        rule["running"].as_u64().map(|max| {
+            if max == 0 {
                 "paused".into()
             } else {
-                format!("{most} at once")
+                format!("{max} at once")
             }
         }),
-        rule["open"].as_u64().map(|most| format!("{most} open")),
+        rule["open"].as_u64().map(|max| format!("{max} open")),
         period.map(|period| format!("{} {period}", shown_tags(&rule["use"]))),
         rule["then"].as_str().map(|then| format!("then {then}")),
         (rule["fair"] == true).then(|| "fair".into()),
@@ -111,18 +111,19 @@ fn limits(rule: &Value) -> String {
             .map(|exceptions| format!("exceptions: {}", exceptions.len())),
     ];
 
-    all.into_iter()
+    descriptions
+        .into_iter()
         .flatten()
         .collect::<Vec<String>>()
         .join(", ")
 }
 
 pub(crate) async fn run(command: RuleCommand) -> Result<(), RunError> {
-    let mut readings: Vec<Reading> = Vec::new();
+    let mut parsed_options: Vec<Reading> = Vec::new();
     let (target, method, query, mut body) = match command {
         RuleCommand::Set {
             target,
-            wanted,
+            wanted: match_tags,
             per,
             running,
             open,
@@ -133,9 +134,13 @@ pub(crate) async fn run(command: RuleCommand) -> Result<(), RunError> {
             fair,
             exceptions,
         } => {
-            readings.extend(Reading::tags("--match", &["match"], &wanted));
-            let amounts =
-                Some(input::tags_of("--use", &amounts)?).filter(|amounts| !amounts.is_empty());
+            parsed_options.extend(Reading::tags("--match", &["match"], &match_tags));
+            let amounts = input::tags_of("--use", &amounts)?;
+            let amounts = if amounts.is_empty() {
+                None
+            } else {
+                Some(amounts)
+            };
             let mut rule = json!({
                 "per": per, "running": running, "use": amounts,
                 "time_zone": time_zone, "then": then, "fair": fair.then_some(true), "exceptions": exceptions,
@@ -149,7 +154,7 @@ pub(crate) async fn run(command: RuleCommand) -> Result<(), RunError> {
             if let Some(every) = every {
                 match every.trim().to_lowercase().as_str() {
                     period @ ("day" | "month") => rule["every"] = period.into(),
-                    _ => readings.push(
+                    _ => parsed_options.push(
                         Reading::duration("--every", &["every_ms"], &every)
                             .advising("For a calendar period, use day or month"),
                     ),
@@ -171,18 +176,18 @@ pub(crate) async fn run(command: RuleCommand) -> Result<(), RunError> {
         "/api/v1/rules/{}{query}",
         utf8_percent_encode(&target.name, NON_ALPHANUMERIC)
     );
-    let owner = target
+    let owner_header = target
         .owner
         .as_deref()
         .map(|owner| ("x-user-id", owner.trim()));
 
     let client = target.server.client()?;
     let mut stored = Value::Null;
-    if readings.iter().any(Reading::has_changed) {
-        let (status, answer) = client
-            .send_with(Method::GET, &path, owner.as_slice(), None)
+    if parsed_options.iter().any(Reading::has_changed) {
+        let (status, response) = client
+            .send_with(Method::GET, &path, owner_header.as_slice(), None)
             .await?;
-        match read_data(status, &answer) {
+        match read_data(status, &response) {
             Err(RequestError::Refused {
                 status: 403 | 404, ..
             }) => {}
@@ -191,16 +196,16 @@ pub(crate) async fn run(command: RuleCommand) -> Result<(), RunError> {
     }
 
     if let Some(rule) = &mut body {
-        readings
-            .into_iter()
-            .try_for_each(|reading| reading.write(rule, &stored))?;
+        for option in parsed_options {
+            option.write(rule, &stored)?;
+        }
     }
 
-    let (status, answer) = client
-        .send_with(method, &path, owner.as_slice(), body.as_ref())
+    let (status, response) = client
+        .send_with(method, &path, owner_header.as_slice(), body.as_ref())
         .await?;
-    let answer = read_data(status, &answer)?;
-    note_warnings(&answer);
-    print(&serde_json::to_string_pretty(&answer)?);
+    let response = read_data(status, &response)?;
+    note_warnings(&response);
+    print(&serde_json::to_string_pretty(&response)?);
     Ok(())
 }

@@ -1,5 +1,5 @@
-//! `muster run`: submits a task, prints its answer as it comes, and asks its questions in the
-//! terminal.
+//! `muster run`: submits a task, prints its output as it arrives, and asks the task's questions in
+//! the terminal.
 
 use std::collections::VecDeque;
 use std::io::{BufRead, IsTerminal};
@@ -69,10 +69,11 @@ pub(crate) async fn run(
         submission = submission.file(&Box::pin(client.upload(Upload::path(path))).await?);
     }
 
-    let task = conversation
-        .iter()
-        .fold(submission, |submission, name| submission.conversation(name))
-        .await?;
+    if let Some(name) = &conversation {
+        submission = submission.conversation(name);
+    }
+
+    let task = submission.await?;
     let mut reader = Reader {
         task,
         printer: Printer::new(false),
@@ -81,14 +82,15 @@ pub(crate) async fn run(
         questions: VecDeque::new(),
     };
 
-    let ended = tokio::select! {
-        ended = Box::pin(reader.follow()) => Some(ended),
+    let result = tokio::select! {
+        result = Box::pin(reader.follow()) => Some(result),
         () = Box::pin(hint_if_unserved(&client, &target)) => None,
         () = asked_to_stop() => None,
     };
     reader.printer.end_line();
-    if let Some(ended) = ended {
-        ended?;
+
+    if let Some(result) = result {
+        result?;
         for (_, file) in &reader.files {
             run_files::deliver(&client, file, save_to.as_deref()).await?;
         }
@@ -104,15 +106,16 @@ pub(crate) async fn run(
     Err(format!("task {} {outcome}", reader.task.id).into())
 }
 
-/// Never returns.
+/// Prints a hint after a short delay if no worker for the capability is online. The future never
+/// completes, so that it does not end the `select!` that polls it.
 async fn hint_if_unserved(client: &Client, target: &str) {
     tokio::time::sleep(HINT_AFTER).await;
-    // Agents that are online come first, so one is enough.
+    // Online agents are listed first, so the first result is enough.
     if client
         .agents(target)
         .limit(1)
         .await
-        .is_ok_and(|best| best.iter().all(|agent| !agent.online))
+        .is_ok_and(|agents| agents.iter().all(|agent| !agent.online))
     {
         output::note(&format!(
             "No worker for \"{target}\" is online. The task will wait for a worker. Press Ctrl-C to \
@@ -123,14 +126,16 @@ async fn hint_if_unserved(client: &Client, target: &str) {
     std::future::pending().await
 }
 
+/// Follows a task's stream: prints its text, collects its files and asks its questions.
 struct Reader {
     task: TaskHandle,
     printer: Printer,
-    /// What was printed, by seq, since a restart keeps some of it.
+    /// The printed text with its sequence numbers. When a new attempt restarts the stream, the text
+    /// that the attempt keeps is printed again.
     texts: Vec<(u64, String)>,
-    /// The answer's files, by seq.
+    /// The files that the task has produced, with their sequence numbers.
     files: Vec<(u64, File)>,
-    /// The open questions. The first is being asked.
+    /// The unanswered questions. The user is being prompted for the first one.
     questions: VecDeque<Value>,
 }
 
@@ -143,8 +148,8 @@ impl Reader {
                 .map(|part| part.map(|part| (part, parts)))
         }));
 
-        // Not before the first question: reading the terminal would stop a command in the
-        // background.
+        // Standard input is not read until the first question, because reading from the terminal
+        // would suspend a command that runs in the background.
         let mut lines = None;
         let mut has_input = true;
         loop {
@@ -188,13 +193,13 @@ impl Reader {
                 }
             }
             "answer" => {
-                let was_asked = self
+                let was_being_asked = self
                     .questions
                     .front()
-                    .is_some_and(|asked| asked["id"] == part["question"]);
+                    .is_some_and(|question| question["id"] == part["question"]);
                 self.questions
                     .retain(|question| question["id"] != part["question"]);
-                if was_asked {
+                if was_being_asked {
                     self.printer.note("The question was answered elsewhere.");
                     self.ask();
                 }
@@ -215,6 +220,7 @@ impl Reader {
         }
     }
 
+    /// Discards the output after `keep_seq`, because a new attempt of the task replaces it.
     fn restart(&mut self, keep_seq: u64) -> Result<(), RunError> {
         self.files.retain(|(seq, _)| *seq <= keep_seq);
         if self.texts.last().is_none_or(|(seq, _)| *seq <= keep_seq) {
@@ -232,17 +238,19 @@ impl Reader {
             .into());
         }
 
-        let mut kept = std::mem::take(&mut self.texts)
-            .into_iter()
-            .filter(|(seq, _)| *seq <= keep_seq);
-        kept.try_for_each(|(seq, text)| self.print(seq, text))
+        for (seq, text) in std::mem::take(&mut self.texts) {
+            if seq <= keep_seq {
+                self.print(seq, text)?;
+            }
+        }
+        Ok(())
     }
 
     async fn show_result(&mut self) -> Result<(), RunError> {
         match self.task.result().await? {
             Value::Null => {}
             result if self.texts.is_empty() => self.print(0, format!("{result:#}\n"))?,
-            // A string most often repeats the text.
+            // A string result is not shown, because it usually repeats the streamed text.
             result if !result.is_string() && std::io::stderr().is_terminal() => {
                 self.printer.note(&format!("Result: {result}"))
             }
@@ -257,7 +265,7 @@ impl Reader {
         };
 
         let prompt = text(question.get("prompt").unwrap_or(&question["id"]));
-        let form = match question.get("schema") {
+        let format_hint = match question.get("schema") {
             _ if question["kind"] == "approval" => " [y/n]".to_owned(),
             Some(schema) => format!(" {schema}"),
             None => String::new(),
@@ -267,7 +275,8 @@ impl Reader {
             .get("default")
             .map(|default| format!(" (default: {default})"))
             .unwrap_or_default();
-        self.printer.note(&format!("? {prompt}{form}{default}"));
+        self.printer
+            .note(&format!("? {prompt}{format_hint}{default}"));
     }
 
     async fn answer(&mut self, line: &str) -> Result<(), RunError> {
@@ -275,13 +284,14 @@ impl Reader {
             && let Some(value) = read_answer(question, line)
         {
             match self.task.answer(&text(&question["id"]), value).await {
-                // The stream is about to report the other answer, or the task's end.
+                // Someone else has answered, or the task has ended. The stream will report that
+                // next.
                 Err(error)
                     if matches!(error.code(), Some("already_answered" | "task_not_active")) =>
                 {
                     return Ok(());
                 }
-                answered => answered?,
+                result => result?,
             }
             self.questions.pop_front();
         }
@@ -291,12 +301,14 @@ impl Reader {
     }
 }
 
-/// In a thread of its own, since the runtime would wait for a blocked read before it ends.
+/// Returns a channel with the lines of standard input. The lines are read on a separate thread,
+/// because the Tokio runtime would wait for a blocked read when it shuts down.
 pub(crate) fn read_lines() -> mpsc::Receiver<String> {
     let (sender, lines) = mpsc::channel(1);
     std::thread::spawn(move || {
-        let mut typed = std::io::stdin().lock().split(b'\n').map_while(Result::ok);
-        typed.try_for_each(|line| sender.blocking_send(charset::decode(&line, None).into_owned()))
+        let mut raw_lines = std::io::stdin().lock().split(b'\n').map_while(Result::ok);
+        raw_lines
+            .try_for_each(|line| sender.blocking_send(charset::decode(&line, None).into_owned()))
     });
     lines
 }

@@ -1,4 +1,4 @@
-//! The files that `muster run` gets back: saves them, or says where they can be fetched.
+//! Saves the files that a task produced in `muster run`, or prints their URLs.
 
 use std::path::{Path, PathBuf};
 
@@ -8,17 +8,18 @@ use muster_agents::client::File;
 use crate::cli::RunError;
 use crate::cli::common::output;
 
-/// File systems allow 255 bytes, and a number may be added.
+/// File systems allow 255 bytes in a name. This limit leaves space for a numeric suffix.
 const NAME_BYTES_MAX: usize = 200;
 
-/// A worker chooses the name, so it must not lead out of the folder or make a hidden file.
+/// Sanitizes a file name. The worker chooses the name, so it must not be able to escape the folder
+/// or create a hidden file.
 fn safe_name(name: &str) -> String {
     let name = name.replace(
         |letter: char| letter.is_control() || "/\\".contains(letter),
         "_",
     );
 
-    // The end has the extension.
+    // A long name is shortened at the start, to preserve its extension.
     let name = name[name.ceil_char_boundary(name.len().saturating_sub(NAME_BYTES_MAX))..]
         .trim_start_matches(['.', ' ']);
     if name.is_empty() {
@@ -28,7 +29,7 @@ fn safe_name(name: &str) -> String {
     }
 }
 
-/// Never the path of an existing file.
+/// Returns a path in `folder` that does not exist yet, by adding a number to `name` if necessary.
 fn free_path(folder: &Path, name: &str) -> PathBuf {
     let (stem, extension) = name.rfind('.').map_or((name, ""), |dot| name.split_at(dot));
     let mut path = folder.join(name);
@@ -48,20 +49,21 @@ pub(crate) async fn deliver(
     let is_stored = file.url.starts_with("muster:file:");
     let is_inline = file.url.starts_with("data:");
     let name = safe_name(&file.name);
-    let note = match folder.filter(|_| is_stored || is_inline) {
-        Some(folder) => {
+
+    let message = match folder {
+        Some(folder) if is_stored || is_inline => {
             std::fs::create_dir_all(folder)?;
             let path = free_path(folder, &name);
             Box::pin(client.download(file, &path)).await?;
             format!("Saved {}", path.display())
         }
-        None if is_stored => format!("File {name}: {}", Box::pin(client.file_url(file)).await?),
-        None if is_inline => {
+        _ if is_stored => format!("File {name}: {}", Box::pin(client.file_url(file)).await?),
+        _ if is_inline => {
             format!("File {name} was not saved. Use --save-to FOLDER to save files.")
         }
-        None => format!("File {name}: {}", file.url),
+        _ => format!("File {name}: {}", file.url),
     };
-    output::note(&output::printable(&note));
+    output::note(&output::printable(&message));
     Ok(())
 }
 

@@ -1,7 +1,8 @@
 //! `muster schedule`: sets, shows, pauses, resumes, runs or deletes one schedule.
 //!
-//! A name belongs to a client, so it takes that client's key, as `muster run` does. An id takes an
-//! administrator's token.
+//! A schedule's name is unique only within the agent that owns the schedule. Selecting a schedule
+//! by name therefore needs that agent's key, as `muster run` does. Selecting it by id needs a user
+//! token or the operator token.
 
 use std::path::PathBuf;
 
@@ -134,7 +135,7 @@ fn schedule_id(text: &str) -> Result<ScheduleId, &'static str> {
         .map_err(|_| "must be an id from `muster schedules`")
 }
 
-/// A schedule by its name, and the client that it belongs to.
+/// A schedule that is selected by name, with an HTTP client for the agent that owns it.
 struct Named {
     client: HttpClient,
     name: String,
@@ -163,11 +164,11 @@ impl Named {
     ) -> Result<Value, RunError> {
         let path = self.path(suffix);
         let error = match self.client.send(method, &path, body).await {
-            Ok(answer) => return Ok(answer),
+            Ok(response) => return Ok(response),
             Err(error) => error,
         };
 
-        // The usual advice is about --token and ids.
+        // The default advice refers to `--token` and ids, which do not apply here.
         let advice = match &error {
             RequestError::Refused {
                 status: 401 | 403, ..
@@ -226,46 +227,50 @@ impl Target {
     }
 }
 
-async fn set(declared: Declaration) -> Result<Value, RunError> {
-    let client = as_client(declared.url, declared.ca.as_deref())?;
-    let mut task = json!({ "capability": declared.target });
-    if !declared.text.is_empty() {
-        task["input"] = json!({ "text": input::text_or_stdin(&declared.text.join(" "))? });
+async fn set(arguments: Declaration) -> Result<Value, RunError> {
+    let client = as_client(arguments.url, arguments.ca.as_deref())?;
+    let mut task = json!({ "capability": arguments.target });
+    if !arguments.text.is_empty() {
+        task["input"] = json!({ "text": input::text_or_stdin(&arguments.text.join(" "))? });
     }
-    if let Some(provider) = declared.provider {
+    if let Some(provider) = arguments.provider {
         task["provider_agent_id"] = json!(provider);
     }
 
     let mut request = json!({
-        "cron": declared.cron, "at": declared.at, "after_ms": declared.after,
-        "time_zone": declared.time_zone, "if_busy": declared.if_busy,
-        "conversation": declared.conversation, "task": task,
+        "cron": arguments.cron, "at": arguments.at, "after_ms": arguments.after,
+        "time_zone": arguments.time_zone, "if_busy": arguments.if_busy,
+        "conversation": arguments.conversation, "task": task,
     });
-    if let Some(latest) = declared.latest {
+    if let Some(latest) = arguments.latest {
         request["latest_ms"] = latest.into();
     }
 
-    let named = Named {
+    let schedule = Named {
         client,
-        name: declared.name,
-        end_user: declared.end_user,
+        name: arguments.name,
+        end_user: arguments.end_user,
     };
-    let readings = [
-        declared
+    let parsed_options = [
+        arguments
             .every
             .map(|text| Reading::duration("--every", &["every_ms"], &text)),
-        declared
+        arguments
             .late
             .map(|text| Reading::duration("--late", &["late_ms"], &text)),
-        declared
+        arguments
             .spread
             .map(|text| Reading::duration("--spread", &["spread_ms"], &text)),
-        Reading::tags("--tag", &["task", "tags"], &declared.tags),
+        Reading::tags("--tag", &["task", "tags"], &arguments.tags),
     ];
 
     let mut stored = Value::Null;
-    if readings.iter().flatten().any(Reading::has_changed) {
-        match named.client.send(Method::GET, &named.path(""), None).await {
+    if parsed_options.iter().flatten().any(Reading::has_changed) {
+        match schedule
+            .client
+            .send(Method::GET, &schedule.path(""), None)
+            .await
+        {
             Err(RequestError::Refused {
                 status: 401 | 403 | 404,
                 ..
@@ -274,11 +279,11 @@ async fn set(declared: Declaration) -> Result<Value, RunError> {
         }
     }
 
-    readings
-        .into_iter()
-        .flatten()
-        .try_for_each(|reading| reading.write(&mut request, &stored))?;
-    named
+    for option in parsed_options.into_iter().flatten() {
+        option.write(&mut request, &stored)?;
+    }
+
+    schedule
         .send(Method::PUT, "", Some(&request))
         .await
         .inspect(note_warnings)
@@ -298,7 +303,7 @@ fn report(run: &Value) -> Result<(), RunError> {
 
 pub(crate) async fn run(command: ScheduleCommand) -> Result<(), RunError> {
     let (target, method, body) = match command {
-        ScheduleCommand::Set(declared) => return print_json(&Box::pin(set(*declared)).await?),
+        ScheduleCommand::Set(arguments) => return print_json(&Box::pin(set(*arguments)).await?),
         ScheduleCommand::Run(target) => {
             return report(&Box::pin(target.send(Method::POST, "/run", None)).await?);
         }
@@ -312,7 +317,7 @@ pub(crate) async fn run(command: ScheduleCommand) -> Result<(), RunError> {
     print_json(&Box::pin(target.send(method, "", body.as_ref())).await?)
 }
 
-fn print_json(answer: &Value) -> Result<(), RunError> {
-    print(&serde_json::to_string_pretty(answer)?);
+fn print_json(response: &Value) -> Result<(), RunError> {
+    print(&serde_json::to_string_pretty(response)?);
     Ok(())
 }

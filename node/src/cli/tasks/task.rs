@@ -71,14 +71,14 @@ pub(crate) fn task_id(text: &str) -> Result<TaskId, &'static str> {
 }
 
 pub(crate) async fn run(command: TaskCommand) -> Result<(), RunError> {
-    let (target, action, done, body) = match command {
+    let (target, action, verb, body) = match command {
         TaskCommand::Show(Target { id, json, server }) => {
-            let mut answer = server
+            let mut response = server
                 .client()?
                 .envelope(&format!("/api/v1/admin/tasks/{id}"))
                 .await?;
-            let now = output::timestamp(&answer["meta"]["timestamp"]).unwrap_or_default();
-            let task = answer["data"].take();
+            let now = output::timestamp(&response["meta"]["timestamp"]).unwrap_or_default();
+            let task = response["data"].take();
             print(&if json {
                 output::json_array(vec![task])
             } else {
@@ -104,27 +104,23 @@ pub(crate) async fn run(command: TaskCommand) -> Result<(), RunError> {
         TaskCommand::Cancel {
             target,
             descendants,
-        } => (
-            target,
-            "cancel",
-            "Cancelled",
-            if descendants {
+        } => {
+            let body = if descendants {
                 json!({ "descendants": true })
             } else {
                 json!({})
-            },
-        ),
+            };
+            (target, "cancel", "Cancelled", body)
+        }
         TaskCommand::Retry { target, from } => {
-            let from = from.map(|from| {
-                from.parse::<u32>()
-                    .map_or(json!(from), |number| json!(number))
-            });
-            (
-                target,
-                "retry",
-                "Retried as",
-                from.map_or(json!({}), |from| json!({ "from": from })),
-            )
+            let body = match from {
+                Some(step) => match step.parse::<u32>() {
+                    Ok(step_number) => json!({ "from": step_number }),
+                    Err(_) => json!({ "from": step }),
+                },
+                None => json!({}),
+            };
+            (target, "retry", "Retried as", body)
         }
         TaskCommand::Reassign { target, agent } => (
             target,
@@ -140,16 +136,16 @@ pub(crate) async fn run(command: TaskCommand) -> Result<(), RunError> {
         .client()?
         .send(Method::POST, &path, Some(&body))
         .await?;
-    let done = if task["existed"] == true {
+    let verb = if task["existed"] == true {
         "Already retried as"
     } else {
-        done
+        verb
     };
 
     if target.json {
         print(&output::json_array(vec![task]));
     } else {
-        print(&format!("{done} task {}", output::text(&task["id"])));
+        print(&format!("{verb} task {}", output::text(&task["id"])));
     }
     Ok(())
 }

@@ -1,4 +1,5 @@
-//! `muster task show`: a task's state, timeline, steps, payments, children and answer as text.
+//! Formats the report of `muster task show`: a task's state, timeline, steps, payments, children
+//! and output.
 
 use muster_protocol::base::time::Timestamp;
 use serde_json::Value;
@@ -42,16 +43,17 @@ fn triggered_by(trigger: &Value) -> String {
     )
 }
 
-/// What a task costs, who gets that, and where the money is.
+/// Describes a task's price, who pays whom, and how much has been paid, escrowed or refunded.
 fn payment(task: &Value) -> String {
     let payment = &task["payment"];
     if payment.is_null() {
         return text(payment);
     }
 
-    let price = payment["up_to"]
-        .as_str()
-        .map_or_else(|| text(&payment["price"]), |most| format!("up to {most}"));
+    let price = payment["up_to"].as_str().map_or_else(
+        || text(&payment["price"]),
+        |max_price| format!("up to {max_price}"),
+    );
     let payee = if task["provider"].is_null() {
         "any worker".to_owned()
     } else {
@@ -92,6 +94,7 @@ fn payment_line(child: &Value) -> String {
     )
 }
 
+/// Formats one period of the task's timeline, such as an attempt or a wait.
 fn period_line(period: &Value) -> String {
     let agent = period
         .get("worker")
@@ -174,7 +177,8 @@ fn event_line(event: &Value) -> String {
     )
 }
 
-/// The lists of a task that are not empty, each under its heading.
+/// Formats the task's steps, payments, cleanups, events and log under their headings. Empty lists
+/// are omitted.
 fn lists(task: &Value) -> Vec<String> {
     let mut lines = Vec::new();
     let mut add = |heading: String, list: &Value, line: fn(&Value) -> String| {
@@ -189,18 +193,18 @@ fn lists(task: &Value) -> Vec<String> {
         step_line,
     );
 
-    let priced = &task["priced_children"];
+    let priced_children = &task["priced_children"];
     let count = &task["priced_child_count"];
-    let shown = items(priced).len();
-    let part = if *count == shown {
+    let shown_count = items(priced_children).len();
+    let prefix = if *count == shown_count {
         String::new()
     } else {
-        format!("the newest {shown} of ")
+        format!("the newest {shown_count} of ")
     };
 
     add(
-        format!("Payments for children ({part}{count}):"),
-        priced,
+        format!("Payments for children ({prefix}{count}):"),
+        priced_children,
         payment_line,
     );
     add("Cleanups:".into(), &task["cleanups"], cleanup_line);
@@ -223,7 +227,15 @@ fn log_line(line: &Value) -> String {
 }
 
 pub(crate) fn render(task: &Value, now: Timestamp) -> String {
-    let facts = [
+    // The usage of the task and its descendants is shown only if it differs from the task's own.
+    let usage = &task["usage"];
+    let tree_usage = if usage["tree"] == usage["own"] {
+        &Value::Null
+    } else {
+        &usage["tree"]
+    };
+
+    let fields = [
         ("Task", text(&task["id"])),
         ("Status", task_status(task)),
         ("Waits for", text(&task["awaited_events"])),
@@ -237,35 +249,28 @@ pub(crate) fn render(task: &Value, now: Timestamp) -> String {
         ("Tags", shown_tags(&task["tags"])),
         ("Input", text(&task["preview"])),
         ("Took", took(&task["duration_ms"])),
-        ("Usage", shown_tags(&task["usage"]["own"])),
-        (
-            "Whole tree",
-            shown_tags(
-                Some(&task["usage"]["tree"])
-                    .filter(|tree| **tree != task["usage"]["own"])
-                    .unwrap_or(&Value::Null),
-            ),
-        ),
-        ("Budget", shown_tags(&task["usage"]["budget"])),
+        ("Usage", shown_tags(&usage["own"])),
+        ("Whole tree", shown_tags(tree_usage)),
+        ("Budget", shown_tags(&usage["budget"])),
         ("Error", text(&task["error_reason"])),
         ("Failed step", text(&task["failed_step"])),
     ];
 
     let questions = items(&task["questions"])
         .iter()
-        .map(|open| ("Question", prompt(open)));
-    let facts = facts
+        .map(|question| ("Question", prompt(question)));
+    let fields = fields
         .into_iter()
         .chain(questions)
         .filter(|(_, value)| value != "-");
-    let mut lines: Vec<String> = facts
+    let mut lines: Vec<String> = fields
         .map(|(name, value)| format!("{name:<12}{value}"))
         .collect();
     lines.push(String::new());
     lines.extend(items(&task["periods"]).iter().map(period_line));
     lines.extend(lists(task));
 
-    // A line break in a user's text would look like another fact.
+    // A line break in a user's text could pass for another line of the report.
     for line in &mut lines {
         *line = line.replace('\n', " ");
     }
@@ -290,7 +295,7 @@ pub(crate) fn render(task: &Value, now: Timestamp) -> String {
             "wait" => Some(
                 items(&part["questions"])
                     .iter()
-                    .map(|asked| format!("\n[asks: {}]\n", prompt(asked)))
+                    .map(|question| format!("\n[asks: {}]\n", prompt(question)))
                     .collect(),
             ),
             "answer" => Some(format!(

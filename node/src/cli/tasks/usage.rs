@@ -1,4 +1,5 @@
-//! `muster usage`: what tasks have used, for each value of a tag and each day or hour.
+//! `muster usage`: shows the total usage of tasks, such as tokens and cost. The totals can be split
+//! by the values of a tag, and by day or hour.
 
 use clap::Args;
 use http::Method;
@@ -75,7 +76,8 @@ pub(crate) async fn run(
         return Ok(());
     }
 
-    // A row for each meter, since a cell has little room.
+    // Each meter (a named counter, such as `tokens`) gets its own row, because all meters would not
+    // fit in one cell.
     let rows = sums.iter().flat_map(|sum| {
         let amounts = sum["amounts"].as_object().into_iter().flatten();
         amounts.map(|(meter, amount)| json!({ "at": sum["at"], "value": sum["value"], "meter": meter, "amount": amount }))

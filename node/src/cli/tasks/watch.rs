@@ -1,5 +1,6 @@
-//! `muster task watch`: follows a task's event stream across reconnects. Output goes to standard
-//! output and notices to standard error, so a redirect captures exactly what the provider wrote.
+//! `muster task watch`: follows a task's event stream across reconnects. The task's output goes to
+//! standard output, and status messages go to standard error, so a redirect captures exactly what
+//! the worker wrote.
 
 use std::fs::File;
 use std::io::{IsTerminal, Seek, SeekFrom};
@@ -18,23 +19,26 @@ use serde_json::json;
 use crate::cli::common::output;
 use crate::cli::{RunError, asked_to_stop};
 
-/// Consecutive reconnects before giving up. With the growing pause they take five minutes or more.
+/// The number of consecutive reconnects before the command gives up. With the backoff, they take at
+/// least five minutes.
 const RECONNECTS_MAX: u32 = 70;
 const PAUSE_STEP: Duration = Duration::from_millis(250);
 const PAUSE_MAX: Duration = Duration::from_secs(5);
 
+/// Prints a task's output. Where possible, it retracts the output when a new attempt of the task
+/// restarts the stream.
 pub(crate) struct Printer {
     json: bool,
     is_terminal: bool,
     has_written: bool,
     /// Whether the output ends in the middle of a line.
     mid_line: bool,
-    /// The newest seq when the stream was joined.
+    /// The stream's latest sequence number at the time of connecting.
     joined_seq: u64,
-    /// Redirected output up to `joined_seq` is held back, since a later attempt may already have
-    /// replaced it.
+    /// Output that has not been written yet. Redirected output is buffered until `joined_seq` is
+    /// reached, because a later attempt may already have replaced it.
     held: String,
-    /// Standard output if it is a file, and its length before this command.
+    /// Standard output, if it is a regular file, and the file's length before this command started.
     file: Option<(File, u64)>,
 }
 
@@ -48,7 +52,7 @@ fn output_file() -> Option<(File, u64)> {
     Some((file, length))
 }
 
-/// Checks the value of `--after`: a seq, or the id of an event.
+/// Validates the value of `--after`, which is a sequence number or an event id.
 pub(crate) fn parse_position(text: &str) -> Result<String, &'static str> {
     match split_event_id(text).0.parse::<u64>() {
         Ok(_) => Ok(text.to_owned()),
@@ -58,22 +62,22 @@ pub(crate) fn parse_position(text: &str) -> Result<String, &'static str> {
 
 pub(crate) async fn run(
     client: &HttpClient,
-    task: TaskId,
+    task_id: TaskId,
     mut position: String,
     json: bool,
 ) -> Result<(), RunError> {
     let mut printer = Printer::new(json);
-    let ended = tokio::select! {
-        ended = Box::pin(follow(client, task, &mut position, &mut printer)) => Some(ended),
+    let result = tokio::select! {
+        result = Box::pin(follow(client, task_id, &mut position, &mut printer)) => Some(result),
         () = asked_to_stop() => None,
     };
     printer.flush();
     printer.end_line();
-    if json && (printer.has_written || ended.is_none()) {
+    if json && (printer.has_written || result.is_none()) {
         output::write(if printer.has_written { "\n]\n" } else { "[]\n" });
     }
 
-    ended.unwrap_or_else(|| {
+    result.unwrap_or_else(|| {
         Err(format!(
             "stopped watching the task. To resume the output where it stopped, run the command again with \
          --after {position}"
@@ -84,11 +88,11 @@ pub(crate) async fn run(
 
 async fn follow(
     client: &HttpClient,
-    task: TaskId,
+    task_id: TaskId,
     position: &mut String,
     printer: &mut Printer,
 ) -> Result<(), RunError> {
-    let path = format!("/api/v1/tasks/{task}/stream");
+    let path = format!("/api/v1/tasks/{task_id}/stream");
     let is_resumed = position.as_str() != "0";
     let mut failures = 0;
     while failures < RECONNECTS_MAX {
@@ -106,18 +110,14 @@ async fn follow(
 
                     if event.name == STREAM_ERROR {
                         let error = &event.data["error"];
-                        let why = output::text(
-                            error
-                                .get("message")
-                                .filter(|message| message.is_string())
-                                .unwrap_or(error),
-                        );
-                        return Err(format!("the task did not complete: {why}").into());
+                        let message = error.get("message").filter(|message| message.is_string());
+                        let reason = output::text(message.unwrap_or(error));
+                        return Err(format!("the task did not complete: {reason}").into());
                     }
 
                     if event.name == STREAM_RESTART && event.data["restored"] == true {
                         *position = "0".to_owned();
-                        // The output of an earlier command cannot be taken back.
+                        // This command cannot retract the output that an earlier command printed.
                         if is_resumed {
                             return Err(
                                 "the store was restored from a backup, so the task's output may have \
@@ -127,10 +127,11 @@ async fn follow(
                         }
                     }
 
-                    // A pipe, or the output of an earlier command, would get both attempts with
-                    // nothing between them.
-                    let joins_attempts = is_resumed && !printer.shows_restarts();
-                    if event.name == STREAM_RESTART && (!printer.start_over() || joins_attempts) {
+                    // If the output is a pipe, or continues the output of an earlier command, the
+                    // two attempts would be concatenated without any separator.
+                    let would_mix_attempts = is_resumed && !printer.shows_restarts();
+                    if event.name == STREAM_RESTART && (!printer.start_over() || would_mix_attempts)
+                    {
                         return Err(
                             "the task started over. Discard the text printed so far. To get the new \
                              output, run the command again with --after 0"
@@ -176,7 +177,7 @@ impl Printer {
         }
     }
 
-    /// Holds output until the next flush.
+    /// Buffers text until the next flush.
     pub fn add(&mut self, text: &str) {
         if self.is_terminal {
             self.held += &output::printable(text);
@@ -185,7 +186,7 @@ impl Printer {
         }
     }
 
-    /// Returns false if standard output is closed.
+    /// Prints one event of the stream. Returns false if standard output is closed.
     fn show(&mut self, Event { name, data, .. }: &Event) -> bool {
         if self.json {
             let separator = if std::mem::replace(&mut self.has_written, true) {
@@ -204,8 +205,11 @@ impl Printer {
         match name.as_str() {
             STREAM_CHUNK => {
                 self.add(&output::text(data.get("content").unwrap_or(data)));
-                let is_behind = data["seq"].as_u64().is_some_and(|seq| seq < self.joined_seq);
-                return is_behind && !self.is_terminal || self.flush();
+                let is_catching_up = data["seq"].as_u64().is_some_and(|seq| seq < self.joined_seq);
+if is_catching_up && !self.is_terminal {
+return true;
+}
+return self.flush();
             }
             "stream.joined" if data["truncated"] == true => self.note("Earlier output is no longer stored."),
             "stream.joined" if data["status"] == "pending" => self.note(
@@ -227,7 +231,7 @@ impl Printer {
         true
     }
 
-    /// Writes the held output. Returns false if standard output is closed.
+    /// Writes the buffered output. Returns false if standard output is closed.
     pub fn flush(&mut self) -> bool {
         let text = std::mem::take(&mut self.held);
         if !text.is_empty() {
@@ -242,12 +246,14 @@ impl Printer {
         self.json || self.is_terminal
     }
 
-    /// Takes back the output of earlier attempts. Returns false if it has gone into a pipe.
+    /// Discards the output of earlier attempts, by truncating the output file if necessary. Returns
+    /// false if that is impossible, for example because the output has gone into a pipe.
     pub fn start_over(&mut self) -> bool {
         self.held.clear();
         if self.shows_restarts() || !self.has_written {
             return true;
         }
+
         let Some((file, length)) = &mut self.file else {
             return false;
         };
@@ -263,7 +269,7 @@ impl Printer {
 
     pub fn end_line(&mut self) {
         if std::mem::take(&mut self.mid_line) {
-            // On standard error, so that redirected output stays exact.
+            // The line feed goes to standard error, so that redirected output stays unchanged.
             output::note("");
         }
     }

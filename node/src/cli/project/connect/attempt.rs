@@ -1,5 +1,9 @@
-//! One claim: reads the history, calls the server, and writes its response to the task. The worker
-//! drops this when the task is cancelled or the claim is lost, which closes the request.
+//! Runs one attempt of a task for `muster connect`: reads the conversation history, calls the
+//! user's agent or model server (the upstream server), and writes its response to the task's
+//! stream.
+//!
+//! The worker drops the attempt if the task is cancelled or no longer assigned to this worker. That
+//! closes the upstream request.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -30,24 +34,29 @@ use tokio::time::timeout;
 use super::{Protocol, Relay};
 use crate::cli::common::output;
 
-/// Reads of the response whose parts wait to be sent. Beyond that the server has to wait.
+/// The maximum number of decoded response frames that can wait to be written to the task. When the
+/// buffer is full, the relay stops reading from the upstream server.
 const UNSENT_MAX: usize = 256;
-/// The deltas of this time share a chunk, which keeps a stream within the lowest default rate.
+/// Text deltas that arrive within this interval are combined into one chunk. This keeps a stream
+/// below the lowest default rate limit.
 const JOIN_FOR: Duration = Duration::from_millis(10);
+/// How often to poll an upstream server that does not stream its result.
 const POLL_EVERY: Duration = Duration::from_secs(1);
-/// For what goes on after the attempt.
+/// The time limit for background work after an attempt, such as cancelling an A2A task.
 const LINGER: Duration = Duration::from_secs(30);
-/// A user's name may have any character, and a header's value may not.
+/// The characters to percent-encode in an end user's name, which may contain characters that are
+/// not valid in a header.
 const NOT_IN_HEADER: &AsciiSet = &CONTROLS.add(b'%').add(b' ');
 
 struct Attempt {
     relay: Arc<Relay>,
     claim: RawClaim,
-    /// The A2A server's task, while it has to be told of a cancellation.
+    /// The id of the task on the upstream A2A server. It is set only while a cancellation would
+    /// have to be forwarded to that server.
     remote_task: Option<String>,
 }
 
-/// Returns the task's output if it is completed.
+/// Runs the attempt, and returns the task's output if the task completed.
 pub(super) async fn run(relay: Arc<Relay>, claim: RawClaim) -> Result<Option<Json>, Error> {
     let mut attempt = Attempt {
         relay,
@@ -57,6 +66,7 @@ pub(super) async fn run(relay: Arc<Relay>, claim: RawClaim) -> Result<Option<Jso
     let outcome = Box::pin(attempt.outcome())
         .await
         .unwrap_or_else(Outcome::Failed);
+    // The attempt was not interrupted, so `drop` has no cancellation to forward.
     attempt.remote_task = None;
 
     let failure = match outcome {
@@ -89,6 +99,7 @@ pub(super) async fn run(relay: Arc<Relay>, claim: RawClaim) -> Result<Option<Jso
     attempt.claim.forget().await
 }
 
+/// Converts an error from the Muster node into a failure of the attempt.
 fn refused(error: Error) -> Failure {
     Failure {
         retry: error.is_retryable(),
@@ -96,8 +107,8 @@ fn refused(error: Error) -> Failure {
     }
 }
 
-fn silent(idle: Duration) -> Failure {
-    let seconds = idle.as_secs();
+fn silent(idle_timeout: Duration) -> Failure {
+    let seconds = idle_timeout.as_secs();
     Failure::transient(format!(
         "the server has sent nothing for {seconds} s. If your server needs more time to respond, run \
          `muster connect` with a higher --idle-timeout"
@@ -105,16 +116,19 @@ fn silent(idle: Duration) -> Failure {
 }
 
 impl Attempt {
+    /// Sends requests to the upstream server until the attempt has an outcome. Several requests are
+    /// needed to continue after tool results, or to poll a server that does not stream.
     async fn outcome(&mut self) -> Result<Outcome, Failure> {
-        let mut requests = 0_u16;
+        let mut request_count = 0_u16;
         loop {
             let claimed = self.claimed().await?;
             self.remote_task = claimed.turn.parts.iter().rev().find_map(remote_task);
-            let outcome = self.request(&claimed, requests == 0).await?;
-            requests = requests.saturating_add(1);
+            let outcome = self.request(&claimed, request_count == 0).await?;
+            request_count = request_count.saturating_add(1);
+
             match outcome {
-                Outcome::AfterTools if requests < self.relay.steps => {}
-                Outcome::NotStreamed if requests == 1 => {}
+                Outcome::AfterTools if request_count < self.relay.steps => {}
+                Outcome::NotStreamed if request_count == 1 => {}
                 Outcome::NotStreamed => tokio::time::sleep(POLL_EVERY).await,
                 Outcome::Asking(questions) => {
                     return Ok(Outcome::Asking(claimed.with_unique_ids(questions)));
@@ -124,6 +138,7 @@ impl Attempt {
         }
     }
 
+    /// Loads the task's input and the earlier turns of its conversation.
     async fn claimed(&self) -> Result<Claimed, Failure> {
         let task = self.claim.task();
         let mut earlier = self
@@ -152,7 +167,7 @@ impl Attempt {
 
     fn headers(&self, is_streamed: bool) -> HeaderMap {
         let task = self.claim.task();
-        let told = [
+        let headers = [
             ("muster-task", task["id"].as_str().map(str::to_owned)),
             ("muster-attempt", Some(self.claim.attempt().to_string())),
             (
@@ -172,7 +187,8 @@ impl Attempt {
             ("accept", is_streamed.then(|| "text/event-stream".into())),
         ];
 
-        told.into_iter()
+        headers
+            .into_iter()
             .filter_map(|(name, value)| {
                 Some((
                     http::HeaderName::from_static(name),
@@ -182,6 +198,7 @@ impl Attempt {
             .collect()
     }
 
+    /// Sends one request upstream, and writes the response to the task's stream as it arrives.
     async fn request(&mut self, claimed: &Claimed, is_first: bool) -> Result<Outcome, Failure> {
         let Relay {
             server,
@@ -224,15 +241,18 @@ impl Attempt {
         };
 
         let headers = self.headers(decoder.is_streamed());
-        let idle = self.relay.idle_timeout;
-        let posted = timeout(idle, Box::pin(self.post(url, &headers, &body))).await;
-        let response = posted.map_err(|_| silent(idle))??;
-        let (sender, unsent) = mpsc::channel(UNSENT_MAX);
+        let idle_timeout = self.relay.idle_timeout;
+        let posted = timeout(idle_timeout, Box::pin(self.post(url, &headers, &body))).await;
+        let response = posted.map_err(|_| silent(idle_timeout))??;
+
+        let (sender, receiver) = mpsc::channel(UNSENT_MAX);
         let reading =
-            async { Ok(read(response, ResponseReader::new(decoder), idle, sender).await) };
-        Ok(tokio::try_join!(reading, self.write(unsent))?.0)
+            async { Ok(read(response, ResponseReader::new(decoder), idle_timeout, sender).await) };
+        Ok(tokio::try_join!(reading, self.write(receiver))?.0)
     }
 
+    /// Posts the request. If a Responses server rejects the option for encrypted reasoning, the
+    /// request is repeated without that option.
     async fn post(
         &self,
         url: Uri,
@@ -261,28 +281,25 @@ impl Attempt {
         Ok(response)
     }
 
-    /// One chunk is in flight at a time, so that sending it again cannot reorder them.
-    async fn write(&mut self, mut unsent: mpsc::Receiver<Vec<Part>>) -> Result<(), Failure> {
-        let mut reads = Vec::new();
-        while unsent.recv_many(&mut reads, UNSENT_MAX).await > 0 {
-            let next = tokio::time::sleep(JOIN_FOR);
-            let has_deltas = reads.iter().flatten().any(|part| part.text.is_some());
-            self.remote_task = reads
+    /// Writes the decoded parts to the task's stream. Only one chunk is in flight at a time, so
+    /// that a retry cannot reorder the chunks.
+    async fn write(&mut self, mut receiver: mpsc::Receiver<Vec<Part>>) -> Result<(), Failure> {
+        let mut frames = Vec::new();
+        while receiver.recv_many(&mut frames, UNSENT_MAX).await > 0 {
+            let batch_interval = tokio::time::sleep(JOIN_FOR);
+            let has_deltas = frames.iter().flatten().any(|part| part.text.is_some());
+            self.remote_task = frames
                 .iter()
                 .flatten()
                 .find_map(remote_task)
                 .or(self.remote_task.take());
 
-            for used in reads
-                .iter()
-                .flatten()
-                .filter_map(used_tokens)
-                .collect::<Vec<_>>()
-            {
+            let usage_reports: Vec<_> = frames.iter().flatten().filter_map(used_tokens).collect();
+            for used in usage_reports {
                 self.claim.report(used).await.map_err(refused)?;
             }
 
-            for chunk in chunks(reads.drain(..).flatten()) {
+            for chunk in chunks(frames.drain(..).flatten()) {
                 self.send(
                     "stream_chunk",
                     chunk.with("idempotency_key", &self.claim.next_key()),
@@ -290,14 +307,15 @@ impl Attempt {
                 .await?;
             }
 
-            if has_deltas && !unsent.is_closed() {
-                next.await;
+            if has_deltas && !receiver.is_closed() {
+                batch_interval.await;
             }
         }
 
         Ok(())
     }
 
+    /// Sends a worker action, such as `fail` or `stream_chunk`, to the Muster node.
     async fn send(&self, action: &str, fields: Object) -> Result<(), Failure> {
         let payload = fields
             .with("task_id", &self.claim.task()["id"])
@@ -312,15 +330,16 @@ impl Attempt {
     }
 }
 
+/// Decodes the upstream response into parts, and passes them to the writer through `sender`.
 async fn read(
     mut response: ResponseBody,
     mut reader: ResponseReader,
-    idle: Duration,
-    unsent: mpsc::Sender<Vec<Part>>,
+    idle_timeout: Duration,
+    sender: mpsc::Sender<Vec<Part>>,
 ) -> Outcome {
     let mut parts = Vec::new();
     let outcome = loop {
-        let frame = match timeout(idle, response.frame()).await {
+        let frame = match timeout(idle_timeout, response.frame()).await {
             Ok(Some(Ok(frame))) => frame,
             Ok(None) => break reader.end(&mut parts),
             Ok(Some(Err(error))) => {
@@ -330,17 +349,20 @@ async fn read(
                     &mut parts,
                 );
             }
-            Err(_) => break reader.abandon(silent(idle), &mut parts),
+            Err(_) => break reader.abandon(silent(idle_timeout), &mut parts),
         };
 
         if let Some(outcome) = reader.push(&frame.into_data().unwrap_or_default(), &mut parts) {
             break outcome;
         }
-        let _until_the_writer_fails = unsent.send(std::mem::take(&mut parts)).await;
+        // Sending fails only if the writer has failed, and the writer reports that error itself.
+        let _ = sender.send(std::mem::take(&mut parts)).await;
     };
 
-    let _until_the_writer_fails = unsent.send(parts).await;
-    // A server may still be storing its result, and would take a closed connection for a stop.
+    let _ = sender.send(parts).await;
+
+    // The rest of the response is drained, because the server may still be saving its result, and
+    // would treat a closed connection as a request to stop.
     if !matches!(outcome, Outcome::Failed(_)) {
         tokio::spawn(timeout(LINGER, async move {
             while let Some(Ok(_)) = response.frame().await {}
@@ -351,10 +373,11 @@ async fn read(
 }
 
 impl Drop for Attempt {
-    /// An A2A task outlives its request. It is cancelled if Muster's has ended, and left to the
-    /// next attempt otherwise.
+    /// Cancels the upstream A2A task if the Muster task was cancelled or has failed, because
+    /// closing the request does not stop an A2A task. Otherwise the next attempt continues the A2A
+    /// task.
     fn drop(&mut self) {
-        let Some(remote) = self.remote_task.take() else {
+        let Some(remote_task_id) = self.remote_task.take() else {
             return;
         };
 
@@ -371,13 +394,17 @@ impl Drop for Attempt {
                 let (url, interface) = relay.server.a2a().await?;
                 relay
                     .server
-                    .post(url.clone(), &headers, &cancellation(&remote, interface))
+                    .post(
+                        url.clone(),
+                        &headers,
+                        &cancellation(&remote_task_id, interface),
+                    )
                     .await
             };
 
-            let why = posting.await.err()?.message;
+            let reason = posting.await.err()?.message;
             output::note(&output::printable(&format!(
-                "the server's task {remote} was not cancelled: {why}"
+                "the server's task {remote_task_id} was not cancelled: {reason}"
             )));
             Some(())
         };

@@ -1,8 +1,11 @@
-//! `muster connect`, the relay: a worker that passes its tasks to an agent's server. It runs beside
-//! that server, so nodes never call an address that a user has chosen.
+//! `muster connect`: a worker that relays each of its tasks to the user's own agent server or model
+//! server (the upstream server). The relay runs next to that server, so Muster nodes never have to
+//! call an address that a user has chosen.
 //!
 //! # Layout
-//! * `attempt`: one claim; `server`: the requests to the agent's server
+//!
+//! * `attempt`: runs one attempt of a task, and writes the upstream response to the task's stream.
+//! * `server`: sends HTTP requests to the upstream server.
 
 mod attempt;
 mod server;
@@ -96,10 +99,12 @@ fn server_url(text: &str) -> Result<Uri, &'static str> {
     } else {
         format!("http://{text}").parse()
     };
+
     let url: Uri = url
         .ok()
         .filter(is_http)
         .ok_or("must be an http:// or https:// URL")?;
+
     let has_password = url
         .authority()
         .is_some_and(|authority| authority.as_str().contains('@'));
@@ -110,15 +115,16 @@ fn server_url(text: &str) -> Result<Uri, &'static str> {
     }
 }
 
-/// The error does not repeat the header, which may hold a secret.
+/// Parses a `--header` value. The error does not quote the value, because it may contain a secret.
 fn header(text: &str) -> Result<(HeaderName, HeaderValue), &'static str> {
-    let read =
+    let parse_parts =
         |(name, value): (&str, &str)| Some((name.trim().parse().ok()?, value.trim().parse().ok()?));
     text.split_once([':', '='])
-        .and_then(read)
+        .and_then(parse_parts)
         .ok_or("a header is malformed: write --header as 'Name: value'")
 }
 
+/// The settings and state that all attempts share.
 struct Relay {
     server: Server,
     protocol: Protocol,
@@ -127,7 +133,8 @@ struct Relay {
     history: Option<u32>,
     idle_timeout: Duration,
     end_user_fields: Option<Vec<String>>,
-    /// Whether the Responses server takes a request only if that does not ask for encrypted reasoning.
+    /// Whether the upstream Responses server has rejected a request for encrypted reasoning. Later
+    /// requests then leave that option out.
     refuses_encryption: AtomicBool,
 }
 
@@ -171,21 +178,25 @@ pub(crate) async fn run(arguments: ConnectArguments) -> Result<(), RunError> {
         &url.unwrap_or_else(settings::url),
         &settings::key("MUSTER_KEY")?,
     )?;
-    let own: Vec<String> = serde_json::from_value(worker.agent().await?["capabilities"].take())?;
-    if let Some(lacking) = capability.iter().find(|wanted| !add && !has(&own, wanted)) {
+    let agent_capabilities: Vec<String> =
+        serde_json::from_value(worker.agent().await?["capabilities"].take())?;
+    if let Some(missing) = capability
+        .iter()
+        .find(|requested| !add && !has(&agent_capabilities, requested))
+    {
         return Err(format!(
-            "MUSTER_KEY belongs to an agent that lacks the capability \"{lacking}\". Check the \
+            "MUSTER_KEY belongs to an agent that lacks the capability \"{missing}\". Check the \
              name, or add the capability with --add."
         )
         .into());
     }
 
-    let served = if capability.is_empty() {
-        own
+    let served_capabilities = if capability.is_empty() {
+        agent_capabilities
     } else {
         capability
     };
-    if served.is_empty() {
+    if served_capabilities.is_empty() {
         return Err(
             "MUSTER_KEY belongs to an agent that has no capability. Add a capability with \
              --capability NAME --add."
@@ -193,7 +204,7 @@ pub(crate) async fn run(arguments: ConnectArguments) -> Result<(), RunError> {
         );
     }
 
-    for capability in served {
+    for capability in served_capabilities {
         let relay = relay.clone();
         worker = worker.task_with(
             &capability,

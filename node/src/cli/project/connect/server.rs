@@ -1,4 +1,5 @@
-//! The agent's server, as the relay calls it.
+//! The HTTP client with which `muster connect` calls the user's agent or model server (the upstream
+//! server).
 
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -15,11 +16,13 @@ use muster_protocol::doors::relay::Failure;
 use tokio::sync::OnceCell;
 use tokio::time::timeout;
 
-/// For a card or an error, which are short. An answer may take any time.
+/// The time limit for fetching an A2A agent card or an error body, which are both short. It does
+/// not apply to a model's answer.
 const DOCUMENT_WITHIN: Duration = Duration::from_secs(10);
 const DOCUMENT_BYTES_MAX: usize = 1024 * 1024;
 const EXPLANATION_CHARS_MAX: usize = 500;
-/// Shorter words of a header or the query are no secrets, and would be found in other words.
+/// The minimum length of a word in a header or query string that is redacted as a secret. A shorter
+/// word is unlikely to be a secret, and would match inside ordinary words.
 const SECRET_BYTES_MIN: usize = 8;
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(3_600);
 
@@ -27,6 +30,7 @@ pub(super) struct Server {
     pub url: Uri,
     headers: HeaderMap,
     connector: Connector,
+    /// The cached URL and interface of an A2A server.
     a2a: OnceCell<(Uri, Interface)>,
 }
 
@@ -40,8 +44,8 @@ impl Server {
         }
     }
 
-    /// Another path of the same server. Its headers go nowhere else, whatever a card or a redirect
-    /// says.
+    /// Returns the URL of another path on the same server. The host never changes, whatever an
+    /// agent card or a redirect specifies, because the user's headers may contain credentials.
     fn at(&self, path: &str) -> Uri {
         let mut parts = self.url.clone().into_parts();
         parts.path_and_query = self
@@ -52,7 +56,8 @@ impl Server {
         Uri::from_parts(parts).unwrap_or_else(|_| self.url.clone())
     }
 
-    /// People give a model server as its host, as a client's base URL, or with the whole path.
+    /// Returns the URL of a model server's `endpoint`. The user may have passed only the host, a
+    /// base URL such as `/v1`, or the endpoint's full URL.
     pub fn model_url(&self, endpoint: &str) -> Uri {
         match self.url.path().trim_end_matches('/') {
             "" => self.at(&format!("/v1{endpoint}")),
@@ -60,43 +65,51 @@ impl Server {
         }
     }
 
-    /// Where and how to call an A2A server, by its card.
+    /// Returns the URL and interface for calling an A2A server, according to its agent card. The
+    /// card is looked up below the configured path first, and then at the root of the server.
     pub async fn a2a(&self) -> Result<&(Uri, Interface), Failure> {
         let base = self.url.path().trim_end_matches(CARD_PATH);
-        let read = async {
-            if let Some(interface) = self
-                .card(&format!("{}{CARD_PATH}", base.trim_end_matches('/')))
-                .await?
-            {
-                let named = interface
+        let discover = async {
+            let card_path = format!("{}{CARD_PATH}", base.trim_end_matches('/'));
+            if let Some(interface) = self.card(&card_path).await? {
+                let advertised_url = interface
                     .url
                     .as_ref()
                     .and_then(|url| url.parse::<Uri>().ok());
-                return Ok((self.at(named.as_ref().map_or(base, Uri::path)), interface));
+                let path = advertised_url.as_ref().map_or(base, Uri::path);
+                return Ok((self.at(path), interface));
             }
 
+            let root_card = self.card(CARD_PATH).await?;
             Ok((
                 self.url.clone(),
-                self.card(CARD_PATH)
-                    .await?
-                    .unwrap_or(Interface::WITHOUT_CARD),
+                root_card.unwrap_or(Interface::WITHOUT_CARD),
             ))
         };
-        self.a2a.get_or_try_init(|| read).await
+        self.a2a.get_or_try_init(|| discover).await
     }
 
+    /// Fetches the agent card at `path`. Returns `None` if the server has no valid card there.
     async fn card(&self, path: &str) -> Result<Option<Interface>, Failure> {
         let fetched = timeout(
             DOCUMENT_WITHIN,
             self.send(Method::GET, self.at(path), &HeaderMap::new(), Bytes::new()),
         )
         .await;
-        match fetched.map_err(|_| {
+        let response = fetched.map_err(|_| {
             Failure::transient(
                 "the A2A server did not send its agent card in time. Check that the server is responding",
             )
-        })? {
-            Ok(body) => Ok(serde_json::from_slice(&document(body).await?).ok().as_ref().map(Interface::of)),
+})?;
+
+        match response {
+            Ok(body) => {
+                let bytes = document(body).await?;
+                Ok(serde_json::from_slice(&bytes)
+                    .ok()
+                    .as_ref()
+                    .map(Interface::of))
+            }
             Err(failure) if failure.retry => Err(failure),
             Err(_) => Ok(None),
         }
@@ -123,7 +136,8 @@ impl Server {
             .send_once(method.clone(), url, headers, body.clone())
             .await?;
 
-        // Frameworks add or remove a trailing slash in this way.
+        // One redirect within the same server is followed, because web frameworks use a redirect to
+        // add or remove a trailing slash.
         if matches!(response.status().as_u16(), 307 | 308)
             && let Some(Ok(moved)) = response
                 .headers()
@@ -164,15 +178,15 @@ impl Server {
         })
     }
 
-    /// The start of an error's body. Servers and proxies repeat the request there, and the task's
-    /// client reads this.
+    /// Returns the start of an error body, with secrets redacted. Servers and proxies may echo the
+    /// request in an error, and the task's client can read this text.
     fn explanation(&self, body: &[u8]) -> String {
-        let given = self
+        let configured_values = self
             .headers
             .values()
             .filter_map(|value| value.to_str().ok())
             .chain(self.url.query());
-        let secrets = given.flat_map(|text| text.split([' ', '&', '=', ';']));
+        let secrets = configured_values.flat_map(|text| text.split([' ', '&', '=', ';']));
         let mut text = String::from_utf8_lossy(body).into_owned();
 
         for secret in secrets.filter(|word| word.len() >= SECRET_BYTES_MIN) {
@@ -195,16 +209,18 @@ impl Server {
         let mut request = Request::new(body);
         *request.method_mut() = method;
         *request.uri_mut() = url;
-        let usual = [
+
+        let default_headers = [
             (CONTENT_TYPE, "application/json"),
             (ACCEPT, "application/json"),
             (USER_AGENT, "muster-connect"),
         ];
         request
             .headers_mut()
-            .extend(usual.map(|(name, value)| (name, HeaderValue::from_static(value))));
+            .extend(default_headers.map(|(name, value)| (name, HeaderValue::from_static(value))));
         request.headers_mut().extend(headers.clone());
         request.headers_mut().extend(self.headers.clone());
+
         self.connector.send(request).await.map_err(|error| {
             let route = self.connector.route(&self.url);
             Failure::transient(format!("the server cannot be reached{route}: {error}"))
@@ -216,8 +232,8 @@ fn header_text<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
     headers.get(name)?.to_str().ok()
 }
 
-/// The delay that a server asks for. A date is compared with the server's own `Date`, because the
-/// clocks may differ.
+/// Returns the retry delay that the server requests. A `Retry-After` date is compared with the
+/// server's own `Date` header, because the two machines' clocks may differ.
 fn retry_after(headers: &HeaderMap) -> Option<Duration> {
     let delay = |name: &str, units_per_second: f64| {
         Duration::try_from_secs_f64(
@@ -230,15 +246,16 @@ fn retry_after(headers: &HeaderMap) -> Option<Duration> {
     delay("retry-after-ms", 1_000.0)
         .or_else(|| delay("retry-after", 1.0))
         .or_else(|| {
-            let own_time =
+            let local_time =
                 UNIX_EPOCH + Duration::from_millis(system_clock::own_time().unix_ms_unsigned());
             date("retry-after")?
-                .duration_since(date("date").unwrap_or(own_time))
+                .duration_since(date("date").unwrap_or(local_time))
                 .ok()
         })
 }
 
-/// Empty if it is too large to be a card or an error.
+/// Reads a short body, such as an agent card or an error. Returns no bytes if the body exceeds the
+/// size limit.
 async fn document(body: ResponseBody) -> Result<Bytes, Failure> {
     match timeout(
         DOCUMENT_WITHIN,

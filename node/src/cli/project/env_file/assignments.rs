@@ -1,12 +1,13 @@
-//! Changes one variable in the text of a `.env` file, where it stands, so that the lines that refer
-//! to it still work.
+//! Changes one variable in the text of a `.env` file. The assignment stays in its position, so that
+//! later lines that refer to the variable still work.
 
 use std::ops::Range;
 
 use muster_agents::settings::value_in;
 
-/// A line, or all lines of a quoted value, cut around the value. A line that assigns nothing has no
-/// name.
+/// One entry of the file, split into its value and the text before and after the value. An entry is
+/// one line, or several lines if a quoted value spans them. `name` is empty if the line is not an
+/// assignment.
 #[derive(Default)]
 struct Entry<'a> {
     name: &'a [u8],
@@ -64,7 +65,7 @@ fn first_line(content: &[u8]) -> &[u8] {
     lines(content).next().unwrap_or_default()
 }
 
-/// The variable that a line assigns to, and where the text after its `=` begins.
+/// Returns the name of the variable that a line assigns, and the offset just after the `=`.
 fn assigned_name(line: &[u8]) -> Option<(&[u8], usize)> {
     let equals = line.iter().position(|byte| *byte == b'=')?;
     let name = match line[..equals].trim_ascii() {
@@ -78,8 +79,8 @@ fn assigned_name(line: &[u8]) -> Option<(&[u8], usize)> {
     is_name.then_some((name, equals + 1))
 }
 
-/// Where the value is in the text after an `=`, without its quotes and without a comment or command
-/// that follows.
+/// Returns the range of the value within the text after an `=`. The range excludes quotes, and any
+/// comment or command that follows the value.
 fn value_range(text: &[u8]) -> Range<usize> {
     let start = text
         .iter()
@@ -99,11 +100,11 @@ fn value_range(text: &[u8]) -> Range<usize> {
         return 0..0;
     }
 
-    let is_followed =
+    let has_trailing_comment_or_command =
         matches!(rest.trim_ascii(), [b'#' | b';', ..]) || assigned_name(rest).is_some();
 
-    // In `$(…)` the words that follow belong to the value.
-    let length = if is_followed && !word.contains(&b'(') {
+    // In a command substitution, `$(…)`, the following words are part of the value.
+    let length = if has_trailing_comment_or_command && !word.contains(&b'(') {
         word.len()
     } else {
         line.len()
@@ -111,8 +112,7 @@ fn value_range(text: &[u8]) -> Range<usize> {
     start..start + length
 }
 
-/// The length of what is between the quotes, if the text begins with a value that is quoted as a
-/// whole.
+/// Returns the number of bytes between the quotes, if `text` starts with a fully quoted value.
 fn quoted_length(text: &[u8]) -> Option<usize> {
     let (&quote, inside) = text.split_first()?;
     if quote != b'"' && quote != b'\'' {
@@ -125,13 +125,14 @@ fn quoted_length(text: &[u8]) -> Option<usize> {
         length += if is_escape { 2 } else { 1 };
     }
 
-    let is_whole = inside
+    let quote_ends_value = inside
         .get(length + 1)
         .is_none_or(|next| b" \t\r\n#;".contains(next));
-    is_whole.then_some(length)
+    quote_ends_value.then_some(length)
 }
 
-/// Another value stays as a comment, since it may be the only copy of a key.
+/// Returns `content` with `name` set to `value`. A different old value is kept as a comment,
+/// because it may be the only copy of a key.
 pub(super) fn with_variable(content: &[u8], name: &str, value: &str) -> Vec<u8> {
     let has_value = |content: &[u8]| value_in(content, name).as_deref() == Some(value);
     if has_value(content) {
@@ -151,37 +152,38 @@ pub(super) fn with_variable(content: &[u8], name: &str, value: &str) -> Vec<u8> 
     let assignment = format!("{name}={value}{line_end}");
     let entries = entries(content);
     let mut is_missing = entries.iter().all(|entry| entry.name != name.as_bytes());
-    let mut new = Vec::<u8>::new();
+    let mut updated = Vec::<u8>::new();
     for entry in entries {
+        // A new variable must be assigned before the first line that refers to it.
         if is_missing && entry.refers_to(name) {
-            new.extend(assignment.bytes());
+            updated.extend(assignment.bytes());
             is_missing = false;
         }
 
-        let old = entry.with_value(entry.value);
+        let original = entry.with_value(entry.value);
         if entry.name != name.as_bytes() {
-            new.extend(old);
+            updated.extend(original);
             continue;
         }
 
         if !entry.value.is_empty() && entry.value != value.as_bytes() {
-            for line in lines(&old) {
-                new.extend_from_slice(b"# ");
-                new.extend_from_slice(line);
+            for line in lines(&original) {
+                updated.extend_from_slice(b"# ");
+                updated.extend_from_slice(line);
             }
-            end_line(&mut new);
+            end_line(&mut updated);
         }
 
-        new.extend(entry.with_value(value.as_bytes()));
+        updated.extend(entry.with_value(value.as_bytes()));
     }
 
-    // The libraries read less than a shell does: they take the last line that looks like an
-    // assignment, up to a blank.
-    if !has_value(&new) {
-        end_line(&mut new);
-        new.extend(assignment.bytes());
+    // Muster's libraries use a simpler parser than a shell: they take the last line that looks like
+    // an assignment, and stop at whitespace. If they would not read the new value, it is appended.
+    if !has_value(&updated) {
+        end_line(&mut updated);
+        updated.extend(assignment.bytes());
     }
-    new
+    updated
 }
 
 #[cfg(test)]

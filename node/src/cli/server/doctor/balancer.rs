@@ -1,4 +1,4 @@
-//! Checks the settings that a balancer depends on, and probes the address that clients use.
+//! Checks the settings that matter behind a load balancer, and probes the address that clients use.
 
 use http::Method;
 use muster_agents::http_client::HttpClient;
@@ -30,21 +30,22 @@ pub(super) fn check_settings(config: &Config, report: &mut Report) {
 }
 
 pub(super) async fn probe(client: &HttpClient, report: &mut Report) {
-    let asked = system_clock::own_time();
+    let sent_at = system_clock::own_time();
     let ready = match client.envelope("/ready").await {
         Ok(ready) => ready,
         Err(error) => return report.fail(CHECK, &error, advice(&error).unwrap_or_default()),
     };
-    let answered = system_clock::own_time();
+    let received_at = system_clock::own_time();
     report.ok(
         CHECK,
         format!(
             "a node is ready and responded in {} ms",
-            answered.ms_since(asked)
+            received_at.ms_since(sent_at)
         ),
     );
 
-    // `/v1` upgrades before it checks credentials, so the probe needs none.
+    // `/v1` upgrades the connection before it checks credentials, so the probe does not need a
+    // credential.
     match client.websocket("/v1", None).await {
         Ok(_socket) => report.ok(CHECK, "WebSocket upgrades succeed"),
         Err(error) => report.fail(
@@ -65,8 +66,10 @@ pub(super) async fn probe(client: &HttpClient, report: &mut Report) {
         );
     }
 
-    if let Some(theirs) = output::timestamp(&ready["meta"]["timestamp"]) {
-        // Any time between request and response agrees with this clock.
-        report.compare_clock("the node", theirs.max(asked).min(answered).ms_since(theirs));
+    if let Some(node_time) = output::timestamp(&ready["meta"]["timestamp"]) {
+        // The node read its clock between the request and the response, so only the distance from
+        // that interval counts as skew.
+        let closest_local_time = node_time.max(sent_at).min(received_at);
+        report.compare_clock("the node", closest_local_time.ms_since(node_time));
     }
 }

@@ -1,5 +1,5 @@
-//! Checks the HTTP and cluster certificates: matching key, validity period and, in a cluster, the
-//! CA's signature.
+//! Checks that the HTTP and cluster certificates match their keys and are within their validity
+//! periods. The cluster certificate must also be signed by the cluster's CA.
 
 use std::path::Path;
 use std::time::Duration;
@@ -19,6 +19,7 @@ use crate::cli::common::output::duration;
 use crate::config::Config;
 
 const CHECK: &str = "certificates";
+/// The check warns if a certificate expires within this time.
 const RENEW_MS: i64 = 14 * 86_400_000;
 
 pub(super) fn check(config: &Config, report: &mut Report) {
@@ -67,14 +68,15 @@ pub(super) fn check(config: &Config, report: &mut Report) {
     }
 }
 
-/// Time until an otherwise usable certificate expires; negative once it has.
+/// Returns the time until the certificate expires, which is negative if it has expired. Fails if
+/// the certificate is unusable for any other reason.
 fn remaining_ms(certificate: &Path, key: &Path, ca: Option<&Path>) -> Result<i64, RunError> {
     let name = certificate.display();
     let provider = provider();
     let chain = certificates(certificate)?;
-    let secret =
+    let private_key =
         PrivateKeyDer::from_pem_file(key).map_err(|error| format!("{}: {error}", key.display()))?;
-    let pair = CertifiedKey::from_der(chain, secret, &provider).map_err(|error| {
+    let pair = CertifiedKey::from_der(chain, private_key, &provider).map_err(|error| {
         format!(
             "the certificate {name} does not match the private key in {}: {error}",
             key.display()
@@ -89,7 +91,9 @@ fn remaining_ms(certificate: &Path, key: &Path, ca: Option<&Path>) -> Result<i64
         verify_server_cert_signed_by_trust_anchor(&leaf, &roots, &pair.cert[1..], time, algorithms)
     };
 
-    // rustls exposes the expiry date only in this error, and checks dates before the issuer.
+    // rustls exposes the expiry date only in this error, so the certificate is verified at a time
+    // far in the future. No CA is needed for this, because rustls checks the dates before the
+    // issuer.
     let Err(Error::InvalidCertificate(CertificateError::ExpiredContext { not_after, .. })) =
         verify_at(u64::MAX)
     else {

@@ -20,7 +20,8 @@ use crate::outbound::bucket::S3Bucket;
 
 /// Clock differences below this are within the error of one measurement.
 const SKEW_WARN_MS: i64 = 2_000;
-/// Stream tickets and default leases last this long.
+/// A clock difference this large breaks stream tickets (short-lived tokens for reading a stream)
+/// and default task leases, which both last this long.
 const SKEW_FAIL_MS: i64 = 60_000;
 /// The start of 2026. An earlier time predates this program, so the clock was never set.
 const EARLIEST_MS: i64 = 1_767_225_600_000;
@@ -82,6 +83,7 @@ impl Report {
         self.add(check, "fail", detail, Some(advice));
     }
 
+    /// Records how far this machine's clock is ahead of the clock of `other`.
     fn compare_clock(&mut self, other: &str, ahead_ms: i64) {
         let direction = if ahead_ms < 0 { "behind" } else { "ahead of" };
         let detail = format!("{} ms {direction} {other}", ahead_ms.abs());
@@ -95,16 +97,14 @@ impl Report {
 
     fn print(&self, as_json: bool) {
         if as_json {
-            let rows = self.0.iter().map(
-                |Finding {
-                     check,
-                     status,
-                     detail,
-                     advice,
-                 }| {
-                    json!({ "check": check, "status": status, "detail": detail, "advice": advice })
-                },
-            );
+            let rows = self.0.iter().map(|finding| {
+                json!({
+                "check": finding.check,
+                "status": finding.status,
+                "detail": finding.detail,
+                "advice": finding.advice,
+                })
+            });
             return print(&output::json_array(rows.collect()));
         }
 
@@ -172,12 +172,13 @@ pub(crate) async fn run(arguments: DoctorArguments) -> Result<(), RunError> {
 
     clock(&mut report);
     report.print(arguments.json);
-    match report
+
+    let failed_count = report
         .0
         .iter()
         .filter(|finding| finding.status == "fail")
-        .count()
-    {
+        .count();
+    match failed_count {
         0 => Ok(()),
         failed => Err(format!(
             "{failed} of {} checks failed; follow the advice given for each",
@@ -224,7 +225,7 @@ fn registration(config: &Config, report: &mut Report) {
 }
 
 fn descriptors(config: &Config, report: &mut Report) {
-    // A node raises its soft limit to the hard one.
+    // The hard limit is the relevant one, because a node raises its soft limit to the hard limit.
     let limit = getrlimit(Resource::Nofile).maximum.unwrap_or(u64::MAX);
     let connections = config.limits.connections_max as u64;
     let needed = connections + SPARE_DESCRIPTORS;
@@ -242,16 +243,19 @@ fn descriptors(config: &Config, report: &mut Report) {
 }
 
 fn io_uring(config: &Config, report: &mut Report) {
-    match config.http.io_uring.then(muster_uring::probe) {
-        Some(Ok(())) => report.ok("io_uring", "available, so one system call can send to many WebSockets"),
-        Some(Err(error)) => report.skip(
+    if !config.http.io_uring {
+        return report.skip("io_uring", "turned off by the setting `http.io_uring`");
+    }
+
+    match muster_uring::probe() {
+        Ok(()) => report.ok("io_uring", "available, so one system call can send to many WebSockets"),
+        Err(error) => report.skip(
             "io_uring",
             &format!(
                 "not available on this machine: {error}. Muster works without io_uring, but broadcasts use \
                  more CPU"
             ),
         ),
-        None => report.skip("io_uring", "turned off by the setting `http.io_uring`"),
     }
 }
 

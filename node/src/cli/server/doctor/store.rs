@@ -22,11 +22,12 @@ use crate::config::Config;
 
 const CHECK: &str = "store";
 const TIMEOUT: Duration = Duration::from_secs(15);
-/// How long PostgreSQL's rows are read.
+/// The time limit for scanning PostgreSQL for damaged rows.
 const READ_TIME_MAX: Duration = Duration::from_secs(60);
 const WAS_COPIED: &str =
     "the store was copied to another store, and does not contain the data written there since";
-/// Reading all pages of a larger database would take minutes and compete with a running node.
+/// The size up to which every page of an SQLite database is checked. Reading a larger database
+/// would take minutes and compete with a running node.
 const READ_BYTES_MAX: u64 = 1 << 30;
 
 pub(super) async fn check(config: &Config, report: &mut Report) {
@@ -37,9 +38,9 @@ pub(super) async fn check(config: &Config, report: &mut Report) {
     let inspecting = postgres::inspect::inspect(&settings, &config.limits, system_clock::own_time);
     let advice = "Check store.url and store.tls_ca, and that PostgreSQL accepts connections from this machine.";
     match tokio::time::timeout(TIMEOUT, Box::pin(inspecting)).await {
-        Ok(Ok(server)) => {
-            database(&server, &config.limits, report);
-            if server.has_tables {
+        Ok(Ok(inspection)) => {
+            database(&inspection, &config.limits, report);
+            if inspection.has_tables {
                 Box::pin(rows(&settings, report)).await;
             }
         }
@@ -49,13 +50,13 @@ pub(super) async fn check(config: &Config, report: &mut Report) {
 }
 
 async fn rows(settings: &postgres::Settings<'_>, report: &mut Report) {
-    let mut found = BTreeSet::new();
-    let read = tokio::time::timeout(
+    let mut damaged_rows = BTreeSet::new();
+    let scan_result = tokio::time::timeout(
         READ_TIME_MAX,
-        Box::pin(postgres::inspect::damage(settings, &mut found)),
+        Box::pin(postgres::inspect::damage(settings, &mut damaged_rows)),
     )
     .await;
-    match read {
+    match scan_result {
         Ok(Ok(())) => {}
         Ok(Err(error)) => report.skip(
             CHECK,
@@ -70,34 +71,37 @@ async fn rows(settings: &postgres::Settings<'_>, report: &mut Report) {
         ),
     }
 
-    if let Some(damage) = describe(&found) {
+    if let Some(damage) = describe(&damaged_rows) {
         report.fail(CHECK, format!("the store has {damage}"), DAMAGE_ADVICE);
     }
 }
 
-fn database(server: &Inspection, limits: &Limits, report: &mut Report) {
-    let tables = if server.has_tables {
+fn database(inspection: &Inspection, limits: &Limits, report: &mut Report) {
+    let tables = if inspection.has_tables {
         "has Muster's tables"
     } else {
         "has no tables yet"
     };
     report.ok(
         CHECK,
-        format!("PostgreSQL {} is reachable and {tables}", server.version),
+        format!(
+            "PostgreSQL {} is reachable and {tables}",
+            inspection.version
+        ),
     );
 
-    if server.encoding != "UTF8" {
+    if inspection.encoding != "UTF8" {
         report.fail(
             CHECK,
             format!(
                 "the database's encoding is {}, but Muster requires UTF8",
-                server.encoding
+                inspection.encoding
             ),
             "Create the database with ENCODING 'UTF8'.",
         );
     }
 
-    if server.is_read_only {
+    if inspection.is_read_only {
         report.fail(
             CHECK,
             "the database is read-only",
@@ -105,8 +109,8 @@ fn database(server: &Inspection, limits: &Limits, report: &mut Report) {
         );
     }
 
-    if !server.may_create_tables {
-        let status = if server.needs_migration {
+    if !inspection.may_create_tables {
+        let status = if inspection.needs_migration {
             "fail"
         } else {
             "warn"
@@ -121,7 +125,7 @@ fn database(server: &Inspection, limits: &Limits, report: &mut Report) {
         );
     }
 
-    if !server.fsync {
+    if !inspection.fsync {
         report.warn(
             CHECK,
             "a power failure can lose acknowledged writes",
@@ -129,33 +133,33 @@ fn database(server: &Inspection, limits: &Limits, report: &mut Report) {
         );
     }
 
-    let used = postgres::connections_used(server.connections_max, limits);
+    let used = postgres::connections_used(inspection.connections_max, limits);
     if used < limits.store_connections_max {
-        let found = format!(
+        let detail = format!(
             "PostgreSQL allows the role {} connections, so a node uses {used} instead of {}",
-            server.connections_max, limits.store_connections_max
+            inspection.connections_max, limits.store_connections_max
         );
         report.warn(
             CHECK,
-            found,
+            detail,
             "Raise the CONNECTION LIMIT or max_connections, or lower limits.store_connections_max.",
         );
     }
 
-    if !server.foreign_roles.is_empty() {
-        let found = format!(
+    if !inspection.foreign_roles.is_empty() {
+        let detail = format!(
             "Muster's tables contain secrets and are accessible to {}",
-            server.foreign_roles.join(", ")
+            inspection.foreign_roles.join(", ")
         );
         report.warn(
             CHECK,
-            found,
+            detail,
             "The node revokes these privileges at its next start. To keep a role's access, add the role \
              to store.trusted_roles.",
         );
     }
 
-    if server.was_copied {
+    if inspection.was_copied {
         let advice = format!(
             "Use the copy. To keep using this store instead, run {}.",
             postgres::UNMARK_COPIED
@@ -163,7 +167,7 @@ fn database(server: &Inspection, limits: &Limits, report: &mut Report) {
         report.warn(CHECK, WAS_COPIED, &advice);
     }
 
-    report.compare_clock("PostgreSQL", server.clock_ahead_ms);
+    report.compare_clock("PostgreSQL", inspection.clock_ahead_ms);
 }
 
 fn embedded(folder: &Path, report: &mut Report) {
@@ -175,30 +179,35 @@ fn embedded(folder: &Path, report: &mut Report) {
         return report.fail(CHECK, problem(error), advice);
     }
 
-    let existing = match file.metadata() {
+    let file_metadata = match file.metadata() {
         Err(error) if error.kind() != ErrorKind::NotFound => {
             return report.fail(CHECK, format!("{name}: {error}"), advice);
         }
-        found => found.ok(),
+        result => result.ok(),
     };
 
-    let parent = folder
+    // The folder may not exist yet, so the nearest existing ancestor is checked.
+    let folder_metadata = folder
         .ancestors()
         .chain([Path::new(".")])
         .find_map(|path| path.metadata().ok());
-    if !parent.iter().chain(&existing).all(is_writable) {
+    if !folder_metadata
+        .iter()
+        .chain(&file_metadata)
+        .all(is_writable)
+    {
         return report.fail(CHECK, format!("{name} cannot be written"), advice);
     }
 
     room(folder, report);
-    let Some(existing) = existing.filter(|file| file.len() > 0) else {
+    let Some(file_metadata) = file_metadata.filter(|file| file.len() > 0) else {
         return report.ok(CHECK, format!("the first start will create {name}"));
     };
 
-    let read_pages = existing.len() <= READ_BYTES_MAX;
-    let found = sqlite::inspect::inspect(&file, read_pages)
+    let read_pages = file_metadata.len() <= READ_BYTES_MAX;
+    let result = sqlite::inspect::inspect(&file, read_pages)
         .and_then(|()| sqlite::inspect::damage(&file, read_pages));
-    match found.map(|found| describe(&found)) {
+    match result.map(|damage| describe(&damage)) {
         Ok(Some(damage)) => report.fail(CHECK, format!("{name} has {damage}"), DAMAGE_ADVICE),
         Ok(None) if read_pages => report.ok(CHECK, format!("{name} is intact")),
         Ok(None) => report.ok(
@@ -213,16 +222,16 @@ fn embedded(folder: &Path, report: &mut Report) {
         ),
     }
 
-    let mark = folder.join(COPIED);
-    if mark.exists() {
+    let copy_marker = folder.join(COPIED);
+    if copy_marker.exists() {
         let advice = format!(
             "Use the copy. To keep using this store instead, delete {}.",
-            mark.display()
+            copy_marker.display()
         );
         report.warn(CHECK, WAS_COPIED, &advice);
     }
 
-    if existing.mode() & 0o077 != 0 {
+    if file_metadata.mode() & 0o077 != 0 {
         report.warn(
             CHECK,
             format!("{name} contains secrets and is accessible to other users"),
@@ -240,32 +249,33 @@ fn room(folder: &Path, report: &mut Report) {
         return;
     };
 
-    let free = volume.f_bavail.saturating_mul(volume.f_frsize);
-    let found = format!(
+    let free_bytes = volume.f_bavail.saturating_mul(volume.f_frsize);
+    let detail = format!(
         "the volume of {} has {} MiB free",
         folder.display(),
-        free >> 20
+        free_bytes >> 20
     );
 
     let advice = "Free some disk space, or enlarge the volume. A node rejects all writes while the volume is full.";
-    match free {
-        ..FREE_BYTES_MIN => report.fail(CHECK, found, advice),
-        FREE_BYTES_MIN..FREE_BYTES_LOW => report.warn(CHECK, found, advice),
+    match free_bytes {
+        ..FREE_BYTES_MIN => report.fail(CHECK, detail, advice),
+        FREE_BYTES_MIN..FREE_BYTES_LOW => report.warn(CHECK, detail, advice),
         _ => {}
     }
 }
 
-/// Judges by the mode bits, because a trial write would be a change.
+/// Returns whether this process can write to the file. The answer is based on the mode bits,
+/// because `muster doctor` must not change anything with a trial write.
 fn is_writable(file: &Metadata) -> bool {
     let in_group = getgroups()
         .unwrap_or_default()
         .into_iter()
         .chain([getegid()])
         .any(|group| group.as_raw() == file.gid());
-    let bit = match (file.uid() == geteuid().as_raw(), in_group) {
+    let write_bit = match (file.uid() == geteuid().as_raw(), in_group) {
         (true, _) => 0o200,
         (false, true) => 0o020,
         (false, false) => 0o002,
     };
-    geteuid().is_root() || file.mode() & bit != 0
+    geteuid().is_root() || file.mode() & write_bit != 0
 }
