@@ -108,7 +108,15 @@ impl<'a> ServerMessage<'a> {
     /// Whether this event only announces a message that is also pushed on the messages topic.
     #[must_use]
     pub fn is_only_a_hint(&self) -> bool {
-        self.topic.starts_with("agent:") && self.payload.get().contains("\"notice\":true")
+        #[derive(Deserialize)]
+        struct NoticeFlag {
+            #[serde(default)]
+            notice: bool,
+        }
+
+        // The event is parsed, because the sender's own payload inside it may have the same key.
+        self.topic.starts_with("agent:")
+            && serde_json::from_str::<NoticeFlag>(self.payload.get()).is_ok_and(|flag| flag.notice)
     }
 
     #[must_use]
@@ -388,6 +396,17 @@ mod tests {
 
     fn parsed(frame: &[u8]) -> Value {
         serde_json::from_slice(frame).unwrap()
+    }
+
+    #[test]
+    fn a_senders_payload_cannot_mark_its_message_as_a_notice() {
+        let is_notice = |payload: &str| {
+            let text = format!(r#"[null,null,"agent:{ID}","new_message",{payload}]"#);
+            ServerMessage::read(&text).unwrap().is_only_a_hint()
+        };
+
+        assert!(is_notice(r#"{"payload":{},"notice":true}"#));
+        assert!(!is_notice(r#"{"payload":{"notice":true}}"#));
     }
 
     #[test]
