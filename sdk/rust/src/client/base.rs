@@ -11,7 +11,7 @@ use crate::settings;
 const KEY_NAME: &str = "MUSTER_CLIENT_KEY";
 
 /// Submits tasks and reads their results. The client retries requests while the server is
-/// unavailable. Errors from the server have a [code](Error::code).
+/// unavailable. Errors from the server have a [code](crate::Error::code).
 #[derive(Clone)]
 pub struct Client {
     pub(super) api: Arc<Api>,

@@ -268,7 +268,7 @@ pub async fn retry_over_budget_children(attempt: &Attempt) -> ! {
     }
 }
 
-/// Keeps [`Children::blocked`] up to date. `needs_slot` returns whether this worker has no free
+/// Keeps `ChildTracker::blocked` up to date. `needs_slot` returns whether this worker has no free
 /// slot for a child.
 pub async fn watch_children(attempt: &Attempt, needs_slot: &(dyn Fn() -> bool + Sync)) -> ! {
     attempt
