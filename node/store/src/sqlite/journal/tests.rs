@@ -14,6 +14,7 @@ use proptest::prelude::*;
 use super::*;
 use crate::SqlStore;
 use crate::conformance::{append, template};
+use crate::damage::Damage;
 use crate::sql::{Sql, ready, transaction, values};
 use crate::tables::tasks::writes::begin_streaming;
 
